@@ -92,6 +92,9 @@ func (l *Lease) ending(call func() error) func() error {
 // write makes a write under the lease. If the cluster refuses the lease, the holder must stop: renewals of
 // a lease that has used up its transactions would still succeed.
 func (l *Lease) write(ctx context.Context, route string, body object, out any) error {
+	if loss := l.Err(); ctx.Err() != nil && errors.Is(loss, ErrLeaseLost) { // the loss may have ended ctx
+		return &Error{Route: route, Code: ErrLeaseLost, Message: loss.Error(), cause: ctx.Err()}
+	}
 	err := l.client.call(ctx, &request{route: route, body: body, key: randomID()}, out)
 	// An ending call may be the cause. It needs the context until it has its response, and then ends it.
 	if errors.Is(err, ErrLeaseLost) && l.endingCall.TryLock() {

@@ -12,7 +12,7 @@ type Option func(object)
 // CompareAndSet and Add, it deletes the variable after this time.
 func WithTTL(ttl time.Duration) Option { return func(o object) { o["ttl_ms"] = toMs(ttl) } }
 
-// WithDelay delays the delivery of an item, in Put and Nack.
+// WithDelay delays the delivery of an item, in Put, Nack and TakeBack.
 func WithDelay(delay time.Duration) Option { return func(o object) { o["delay_ms"] = toMs(delay) } }
 
 // WithPriority lets Put deliver an item before items with a lower priority. The default is 0.

@@ -20,7 +20,7 @@ type Queue struct {
 type Item struct {
 	Value   Value
 	Headers map[string]string
-	// Deliveries counts the claims of this item, including this one.
+	// Deliveries counts the claims of this item, including a current claim.
 	Deliveries int
 	// LastFailure says why the previous delivery failed. It is nil if that is not known.
 	LastFailure *Failure `json:"last_failure"`
@@ -28,7 +28,7 @@ type Item struct {
 
 // Failure describes a failed delivery.
 type Failure struct {
-	Cause     string // "nack", "session_expired" or "session_ended"
+	Cause     string // "nack", "session_expired", "session_ended", "timed_out" or "taken_back"
 	Worker    string // the name of the client that held the claim
 	Message   string // the reason of the nack, or the message of a Python exception
 	ErrorType string `json:"error_type"` // the class of a Python exception
@@ -92,6 +92,8 @@ func newJob(lease *Lease, item Item, err error) (*Job, error) {
 // The handler's context ends with ctx, or before the claim can expire. Unless the handler ends the job
 // itself, Work acknowledges it if the handler returns nil, and otherwise nacks it with the error as the
 // reason. If the handler fails after ctx has ended, the job is returned without using up a delivery.
+//
+// If a job times out or is taken back, the next renewal ends the handler's context, and Work continues.
 func (q *Queue) Work(ctx context.Context, handler func(context.Context, *Job) error) error {
 	for ctx.Err() == nil {
 		job, err := q.Claim(ctx)

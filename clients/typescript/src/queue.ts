@@ -1,5 +1,13 @@
 import { hasCode, messageOf } from "./errors.js";
 import { acquire, type Grant, Lease, type LeaseOptions } from "./lease.js";
+import {
+  type ClaimedItem,
+  type Failure,
+  fromFields,
+  listPages,
+  type QueueStatus,
+  type WaitingItem,
+} from "./queue-listings.js";
 import type { Abortable } from "./signals.js";
 import { commit, type Transaction } from "./transaction.js";
 import { type Body, toFields, type Transport } from "./transport.js";
@@ -30,18 +38,11 @@ export interface WorkOptions extends Abortable {
   sendReason?: boolean;
 }
 
-/** Why a job's latest failed delivery failed. A text is empty if it is unknown or does not apply. */
-export interface Failure {
-  cause: string;
-  agoMs: number;
-  worker: string;
-  errorType: string;
-  message: string;
-  details: string;
-}
+/** Names one waiting job. The key selects the first job that has it; an `id` from `items` takes precedence. */
+export type Selector = { id: string } | { deduplicationKey: string };
 
 interface Claim<T> extends Grant {
-  last_failure?: Omit<Failure, "agoMs" | "errorType"> & { ago_ms: number; error_type: string };
+  last_failure?: Body;
   value: T;
   deliveries: number;
   headers: Record<string, string>;
@@ -65,10 +66,7 @@ export class Job<T> extends Lease {
     this.value = claim.value;
     this.deliveries = claim.deliveries;
     this.headers = claim.headers;
-    if (claim.last_failure) {
-      const { ago_ms: agoMs, error_type: errorType, ...texts } = claim.last_failure;
-      this.lastFailure = { ...texts, agoMs, errorType };
-    }
+    if (claim.last_failure) this.lastFailure = fromFields(claim.last_failure) as Failure;
   }
 
   /** Deletes the job. `changes` are applied in the same transaction, so a redelivery cannot repeat them. */
@@ -96,6 +94,14 @@ export class Job<T> extends Lease {
       ...toFields({ delayMs }),
       reason: shortened || undefined,
     });
+  }
+
+  /**
+   * Lets the job run for at least `timeLimitMs` from now, by default the queue's time limit. It throws
+   * `lease_lost` if the job has already timed out or was taken back.
+   */
+  async extend(options: { timeLimitMs?: number } & Abortable = {}): Promise<void> {
+    await this.write("claim/extend", toFields(options), options.signal);
   }
 
   override async release(): Promise<void> {
@@ -159,7 +165,8 @@ export class Queue<T> {
    * Handles jobs one at a time until `signal` aborts. For concurrency, call it several times.
    *
    * A job is acknowledged if the handler returns, and requeued if it throws. `signal` also aborts the job's
-   * signal; if the handler then throws, the delivery does not count.
+   * signal; if the handler then throws, the delivery does not count. If a job times out or is taken back, the
+   * next renewal aborts its signal, and the loop continues.
    */
   async work(handler: (job: Job<T>) => unknown, options: WorkOptions = {}): Promise<void> {
     for (;;) {
@@ -177,6 +184,71 @@ export class Queue<T> {
     }
   }
 
+  /** Returns the queue's counts and ages, and whether it is paused or stalled. */
+  async status({ signal }: Abortable = {}): Promise<QueueStatus> {
+    return fromFields(
+      await this.transport.call<Body>("queue/status", { name: this.name }, { signal }),
+    ) as QueueStatus;
+  }
+
+  /**
+   * Yields the ready jobs in delivery order, and then the delayed jobs; with `delayed`, only those. A job that
+   * moves during the listing may be missing.
+   */
+  items({ delayed, signal }: { delayed?: boolean } & Abortable = {}): AsyncGenerator<WaitingItem<T>> {
+    return listPages(this.transport, "queue/items", { name: this.name, delayed }, signal);
+  }
+
+  /** Returns the jobs that workers are processing, oldest claim first. */
+  async claimed({ signal }: Abortable = {}): Promise<ClaimedItem<T>[]> {
+    const listing = listPages<ClaimedItem<T>>(this.transport, "queue/claimed", { name: this.name }, signal);
+    const items = [];
+    for await (const item of listing) items.push(item);
+    return items;
+  }
+
+  /**
+   * Limits how long later claims of all clients may last; 0 removes the limit. When it passes, the delivery
+   * fails with the cause "timed_out", and the job's calls throw `lease_lost`.
+   */
+  async setTimeLimit(timeLimitMs: number, { signal }: Abortable = {}): Promise<void> {
+    await this.#write("queue/configure", { timeLimitMs, signal });
+  }
+
+  /**
+   * Ends any worker's claim as a failed delivery, with the cause "taken_back". Returns false if the claim had
+   * already ended. `delayMs` replaces the queue's backoff.
+   */
+  async takeBack(fencingToken: number, options: { delayMs?: number } & Abortable = {}): Promise<boolean> {
+    return (await this.#write("queue/take-back", { fencingToken, ...options })).taken_back === true;
+  }
+
+  /** Removes one ready or delayed job. Returns false if it is too late: no such job is waiting. */
+  async cancel(job: Selector, { signal }: Abortable = {}): Promise<boolean> {
+    return (await this.#write("queue/cancel", { ...selected(job), signal })).cancelled === true;
+  }
+
+  /** Makes one job join the tail of the queue after `delayMs`, with a new `id`. Otherwise like `cancel`. */
+  async reschedule(job: Selector, delayMs: number, { signal }: Abortable = {}): Promise<boolean> {
+    return (
+      (await this.#write("queue/reschedule", { ...selected(job), delayMs, signal })).rescheduled === true
+    );
+  }
+
+  /** Stops deliveries; puts and running jobs continue. Returns false if the queue was already paused. */
+  async pause({ signal }: Abortable = {}): Promise<boolean> {
+    return (await this.#write("queue/pause", { signal })).changed === true;
+  }
+
+  /** Starts deliveries again. Returns false if the queue was not paused. */
+  async resume({ signal }: Abortable = {}): Promise<boolean> {
+    return (await this.#write("queue/resume", { signal })).changed === true;
+  }
+
+  #write(route: string, options: Body & Abortable): Promise<Body> {
+    return this.transport.write<Body>(route, { name: this.name, ...toFields(options) }, options.signal);
+  }
+
   async #handle(job: Job<T>, handler: (job: Job<T>) => unknown, { signal, sendReason = true }: WorkOptions) {
     try {
       await job.guard(handler, signal);
@@ -189,4 +261,9 @@ export class Queue<T> {
     }
     if (!job.isSettled) await job.ack();
   }
+}
+
+/** Drops all other properties, so that a listed job can be its own selector. */
+function selected(job: Selector): Selector {
+  return "id" in job ? { id: job.id } : { deduplicationKey: job.deduplicationKey };
 }

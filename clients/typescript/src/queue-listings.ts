@@ -1,0 +1,94 @@
+/** What a queue reports about itself and its items, and the conversion from the gateway's responses. */
+import type { Body, Transport } from "./transport.js";
+
+/** Why a job's latest failed delivery failed. A text is empty if it is unknown or does not apply. */
+export interface Failure {
+  /** Later releases may add causes. */
+  cause: "nack" | "session_expired" | "session_ended" | "timed_out" | "taken_back" | (string & {});
+  agoMs: number;
+  worker: string;
+  errorType: string;
+  message: string;
+  details: string;
+}
+
+/** A queue's state. A time is undefined if it does not apply. */
+export interface QueueStatus {
+  /** False for a queue without jobs, consumers or options. */
+  exists: boolean;
+  ready: number;
+  delayed: number;
+  claimed: number;
+  /** The number of calls that are waiting for a job. */
+  idleConsumers: number;
+  paused: boolean;
+  /**
+   * Workers hold claims, but have acknowledged nothing for a minute while jobs are ready, or for 15 minutes
+   * while none is. A longer time limit replaces these times.
+   */
+  stalled: boolean;
+  oldestReadyMs?: number;
+  oldestClaimMs?: number;
+  /** How long workers have held claims without acknowledging any. */
+  unfinishedMs?: number;
+  timeLimitMs?: number;
+}
+
+interface ListedItem<T> {
+  value: T;
+  /** How often the job was claimed, including a current claim. */
+  deliveries: number;
+  priority: number;
+  headers: Record<string, string>;
+  deduplicationKey?: string;
+  lastFailure?: Failure;
+}
+
+/** A ready or delayed job. */
+export interface WaitingItem<T> extends ListedItem<T> {
+  /** For `cancel` and `reschedule`. It changes when the job's delay ends. */
+  id: string;
+  /** Undefined for a ready job. */
+  dueInMs?: number;
+  /** Undefined without a TTL. */
+  expiresInMs?: number;
+}
+
+/** A job that a worker is processing. */
+export interface ClaimedItem<T> extends ListedItem<T> {
+  /** For `takeBack`. */
+  fencingToken: number;
+  /** The name of the worker's client. */
+  worker: string;
+  /** Accurate to a second or 3 %; undefined if unknown. */
+  ageMs?: number;
+  /** Undefined without a time limit. */
+  timeLeftMs?: number;
+}
+
+/** Converts response fields, such as `age_ms` to `ageMs`. Values and headers keep their keys. */
+export function fromFields(fields: Body): unknown {
+  const converted: Body = {};
+  for (const [name, value] of Object.entries(fields)) {
+    if (name === "sentAt") continue;
+    const camelCase = name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+    converted[camelCase] = name === "last_failure" ? fromFields(value as Body) : value;
+  }
+  return converted;
+}
+
+/** Yields the items of all pages of a listing. */
+export async function* listPages<Item>(
+  transport: Transport,
+  route: string,
+  body: Body,
+  signal: AbortSignal | undefined,
+): AsyncGenerator<Item> {
+  type Page = { items: Body[]; next_after: unknown };
+  let after: unknown;
+  do {
+    const page = await transport.call<Page>(route, { ...body, after }, { signal });
+    for (const item of page.items) yield fromFields(item) as Item;
+    after = page.next_after;
+  } while (after !== null);
+}

@@ -1,0 +1,145 @@
+/** Inspecting and controlling a queue, against a real gateway. */
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { test } from "node:test";
+import { Client, type ClientOptions, type Job, type RaftcoordError } from "../src/index.js";
+
+const HOUR_MS = 3_600_000;
+
+function setUp(options: ClientOptions = {}, ttlMs = 600_000) {
+  const reported: Error[] = [];
+  const onError = (error: Error) => reported.push(error);
+  const client = new Client({ namespace: randomUUID(), name: "tester", onError, ...options });
+  return { client, reported, queue: client.queue("jobs", { ttlMs }) };
+}
+
+async function all<T>(items: AsyncGenerator<T>): Promise<T[]> {
+  const found = [];
+  for await (const item of items) found.push(item);
+  return found;
+}
+
+test("status and claimed jobs", async () => {
+  const { queue } = setUp();
+  const counts = { ready: 0, delayed: 0, claimed: 0, idleConsumers: 0 };
+  assert.deepEqual(await queue.status(), { exists: false, ...counts, paused: false, stalled: false });
+  await queue.setTimeLimit(HOUR_MS - 0.5);
+  const content = { headers: { trace_id: "7" }, deduplicationKey: "key", priority: 1 };
+  await queue.put({ snake_case: 1 }, content);
+  const job = await queue.claim();
+  const { claimed, timeLimitMs } = await queue.status();
+  assert.deepEqual([claimed, timeLimitMs], [1, HOUR_MS]);
+
+  await queue.setTimeLimit(2 * HOUR_MS);
+  await job.extend();
+  const { ageMs, timeLeftMs = 0, ...listed } = (await queue.claimed())[0] ?? assert.fail();
+  assert.ok(ageMs !== undefined && timeLeftMs > HOUR_MS);
+  const { fencingToken } = job;
+  assert.deepEqual(listed, {
+    value: { snake_case: 1 },
+    ...content,
+    deliveries: 1,
+    fencingToken,
+    worker: "tester",
+  });
+  await job.extend({ timeLimitMs: 3 * HOUR_MS });
+  assert.ok(((await queue.claimed())[0]?.timeLeftMs ?? 0) > 2 * HOUR_MS);
+  await job.ack();
+});
+
+test("listings follow their pages", async () => {
+  const { queue } = setUp();
+  for (let count = 0; count < 3; count++) await queue.put("x".repeat(600_000)); // a page ends after two
+  assert.equal((await all(queue.items())).length, 3);
+  const jobs = [await queue.claim(), await queue.claim(), await queue.claim()];
+  const claimed = await queue.claimed();
+  for (const job of jobs) await job.ack();
+  assert.equal(claimed.length, 3);
+});
+
+test("control calls keep their results when responses are lost", async () => {
+  const seen = new Set<string>();
+  const { queue } = setUp({
+    async fetch(url, init) {
+      const response = await fetch(url, init);
+      if (seen.has(url) || !url.includes("/queue/")) return response;
+      seen.add(url);
+      await response.text();
+      throw new Error("lost");
+    },
+  });
+  const trueOnce = async (call: () => Promise<boolean>) =>
+    assert.deepEqual([await call(), await call()], [true, false]);
+  for (const key of ["a", "b"]) await queue.put(key, { deduplicationKey: key });
+  const { id } = (await all(queue.items()))[0] ?? assert.fail();
+  await trueOnce(() => queue.reschedule({ id }, HOUR_MS));
+  const delayed = await all(queue.items({ delayed: true }));
+  assert.deepEqual(
+    delayed.map(({ value, dueInMs = 0 }) => [value, dueInMs > 0]),
+    [["a", true]],
+  );
+  await trueOnce(() => queue.cancel({ deduplicationKey: "a" }));
+  await trueOnce(() => queue.pause());
+  assert.deepEqual([(await queue.status()).paused, await queue.tryClaim()], [true, undefined]);
+  await trueOnce(() => queue.resume());
+  const job = await queue.claim();
+  await trueOnce(() => queue.takeBack(job.fencingToken));
+  await assert.rejects(job.ack(), { code: "lease_lost", applied: "no" });
+  const [listed] = await all(queue.items());
+  assert.deepEqual([listed?.lastFailure?.cause, listed?.lastFailure?.errorType], ["taken_back", ""]);
+  assert.equal(await queue.cancel(listed ?? assert.fail()), true);
+});
+
+test("a worker survives claims that are taken back", async () => {
+  const { client, queue, reported } = setUp();
+  const changes = { set: [{ name: "result", value: 1 }] };
+  const endings: ((job: Job<unknown>) => Promise<unknown>)[] = [
+    (job) => job.ack(),
+    (job) => job.ack(changes),
+    (job) => job.nack(),
+    (job) => job.extend(),
+    (job) => job.transaction(changes),
+  ];
+  const [stop, causes, codes] = [new AbortController(), new Set(), [] as string[]];
+  await queue.put(1);
+  await queue.work(async (job) => {
+    causes.add(job.lastFailure?.cause);
+    if (job.deliveries > endings.length + 1) {
+      stop.abort();
+      return;
+    }
+    await queue.takeBack(job.fencingToken, { delayMs: 0 });
+    await endings[job.deliveries - 1]?.(job).catch((error: unknown) => {
+      codes.push((error as RaftcoordError).code);
+      throw error;
+    });
+  }, stop);
+  assert.deepEqual(
+    codes,
+    endings.map(() => "lease_lost"),
+  );
+  assert.deepEqual(causes, new Set([undefined, "taken_back"]));
+  // In the last delivery that was taken back, the worker's own ack was refused.
+  assert.match(reported.at(-1)?.message ?? "", /redelivered: claim\/ack: .*timed out or was taken back/);
+  assert.deepEqual([await queue.size(), await client.variable("result").get()], [0, undefined]);
+});
+
+test("a renewal aborts the signal of a job that timed out", async () => {
+  const { queue } = setUp({}, 15_000);
+  const [stop, seen] = [new AbortController(), [] as unknown[]];
+  await queue.setTimeLimit(1);
+  await queue.put(1);
+  await queue.work(async (job) => {
+    if (job.deliveries > 1) {
+      seen.push(job.lastFailure?.cause);
+      stop.abort();
+      return;
+    }
+    await queue.setTimeLimit(0);
+    if (!job.signal.aborted) await once(job.signal, "abort");
+    seen.push((job.signal.reason as RaftcoordError).code);
+    job.signal.throwIfAborted();
+  }, stop);
+  assert.deepEqual(seen, ["lease_lost", "timed_out"]);
+});
