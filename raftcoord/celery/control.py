@@ -30,6 +30,11 @@ def is_command_queue(queue: str) -> bool:
     return queue.endswith(_SUFFIX) and not _REPLY_QUEUE.match(queue)
 
 
+def is_control_queue(queue: str) -> bool:
+    """Return whether a queue in the cluster holds commands or replies. It may end with a connection's id."""
+    return _SUFFIX in queue
+
+
 def is_control_exchange(exchange: str) -> bool:
     """Return whether an exchange carries remote control commands or their replies."""
     return exchange.endswith(_SUFFIX)

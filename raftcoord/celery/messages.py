@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import time
 import uuid
 from collections.abc import Callable
@@ -30,13 +31,15 @@ from raftcoord.celery.chunks import (
     unreadable_message,
     write_chunks,
 )
-from raftcoord.objects.queue.operations import PRIORITY_MAX
+from raftcoord.objects.queue.operations import PRIORITY_MAX, CancelItem
 from raftcoord.objects.queue.options_handle import ItemOptions
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 
 _encode_json: Final = json.JSONEncoder().encode  # `json.dumps` would create an encoder for each message
 _RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # for UUIDv5 task ids
+_RANDOM_UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+_KEYED_ID_BYTES_MAX: Final = 255
 
 
 def encode_message(payload: Payload) -> list[Any]:
@@ -135,11 +138,32 @@ def task_id_of(payload: Payload) -> str | None:
     return task_id if isinstance(task_id, str) else None
 
 
-def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
-    """Return the priority, delay and TTL with which to enqueue a message.
+def can_cancel(client: Client) -> bool:
+    """Return whether the cluster can cancel a queue item."""
+    return (client.aio.cluster_version or 0) >= CancelItem.since
+
+
+def fits_in_key(task_id: object) -> bool:
+    """Return whether a task id can be part of a key. Celery accepts any value as an id."""
+    return isinstance(task_id, str) and 0 < size_of(task_id) <= _KEYED_ID_BYTES_MAX
+
+
+def task_key(task_id: str, *, is_group_member: bool) -> str:
+    """Return the key of a delayed task. The headers do not tell a chord's member from a group's."""
+    return f"member/{task_id}" if is_group_member else task_id
+
+
+def has_generated_id(payload: Payload) -> bool:
+    """Return whether a task's id is a random UUID, like the ids that Celery generates."""
+    return _RANDOM_UUID.fullmatch(payload["headers"]["id"]) is not None
+
+
+def put_options(payload: Payload, queue_ttl_ms: int | None, *, with_key: bool = False) -> ItemOptions:
+    """Return the priority, delay, key and TTL with which to enqueue a message.
 
     Args:
         queue_ttl_ms: the queue's message TTL, or None.
+        with_key: give a delayed task the key by which `revoke` finds it.
     """
     properties = payload["properties"]
     options: ItemOptions = {"priority": max(0, min(int(properties.get("priority") or 0), PRIORITY_MAX))}
@@ -147,6 +171,9 @@ def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
     if is_task(payload):  # ignore `expiration`: a worker must revoke an expired task, or its caller hangs
         if (delay_s := _delay_s(payload["headers"].get("eta"))) > 0:
             options["delay"] = min(delay_s, TTL_S_MAX)
+            task_id, group_id = payload["headers"]["id"], payload["headers"].get("group")
+            if with_key and fits_in_key(task_id):
+                options["key"] = task_key(task_id, is_group_member=bool(group_id))
     elif "expiration" in properties:
         ttls_ms.append(int(properties["expiration"]))
     if ttls_ms:

@@ -6,6 +6,8 @@ Invariants:
      that block.
   3. For an accepted task, a pipeline that an outage stops continues with its first unconfirmed message. A
      message is enqueued twice only if the session ended while it was in flight.
+  4. A delayed task's key never drops another task with the same id, which is enqueued without a key. A
+     pipeline cannot detect duplicates, so there only a task with a generated id has a key.
 """
 
 from __future__ import annotations
@@ -27,8 +29,10 @@ from raftcoord.brokers.outages import OUTAGES
 from raftcoord.celery import control, quota
 from raftcoord.celery.messages import (
     Payload,
+    can_cancel,
     encode_in_chunks,
     encode_message,
+    has_generated_id,
     is_task,
     put_options,
     task_stub,
@@ -49,6 +53,16 @@ class OutgoingMessage(NamedTuple):
     item: list[Any]
     options: ItemOptions
 
+    def without_key(self) -> OutgoingMessage:
+        options = self.options.copy()
+        del options["key"]
+        return self._replace(options=options)
+
+    def put(self, timeout: Timeout) -> None:
+        """Enqueue the message, and wait until it is committed (invariant 4)."""
+        if not self.queue.put(self.item, timeout, **self.options):
+            self.without_key().put(timeout)
+
 
 class _TaskPipeline:
     """A `Pipeline` of messages that outlasts an outage if a task publishes them (invariant 3)."""
@@ -65,6 +79,8 @@ class _TaskPipeline:
             outlast(self._client, functools.partial(self._resume_and, functools.partial(self._put, message)))
 
     def _put(self, message: OutgoingMessage) -> None:
+        if "key" in message.options and not has_generated_id(message.payload):
+            message = message.without_key()
         self._writes.put(message.queue, message.item, **message.options)
         if self._is_resumable:
             self._unconfirmed.append(message)
@@ -117,7 +133,7 @@ class Publisher:
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         """Enqueue the copies of a message, one per target queue."""
         if len(messages) == 1:
-            outlast(client, lambda: messages[0].queue.put(messages[0].item, timeout, **messages[0].options))
+            outlast(client, lambda: messages[0].put(timeout))
         elif messages:
             with _TaskPipeline(client, timeout) as writes:
                 writes.put(messages)
@@ -252,7 +268,7 @@ def publish(client: Client, payload: Payload, targets: list[Target], timeout: Ti
             encode_message(payload)
             if stub is None
             else outlast(client, lambda: encode_in_chunks(client, payload, stub)),
-            put_options(payload, target.message_ttl_ms),
+            put_options(payload, target.message_ttl_ms, with_key=can_cancel(client)),
         )
         for target in targets
     ]

@@ -3,15 +3,17 @@
 import os
 import signal
 import time
+import uuid
 from pathlib import Path
 
 import pytest
-from celery import Celery
-from celery.exceptions import Reject
+from celery import Celery, chord, signals, states
+from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery_apps import app_at, worker_of
 from waiting import eventually
 
-from raftcoord import Queue
+from raftcoord import Queue, aio
+from raftcoord.celery import pipeline
 from raftcoord.celery.messages import decode_message
 
 pytest_plugins = ["cluster_fixtures"]
@@ -122,3 +124,71 @@ def test_celery_refuses_invalid_delivery_limit(shop, count):
     connection = shop.connection(transport_options={"deliveries_max": count})
     with connection, pytest.raises(ValueError, match="at least 2"):
         connection.connect()
+
+
+def test_celery_revoke_cancels_delayed_tasks_without_a_worker(shop):
+    do = shop.tasks["do"]
+    kept, single = (do.apply_async(["a"], countdown=3600, task_id=name) for name in ("kept", "single"))
+    with pipeline():
+        bulk = [do.apply_async(["a"], countdown=3600, queue="other") for _ in range(150)]
+    single.revoke()
+    shop.control.revoke([result.id for result in bulk])
+    assert (ids_in(queue_of(shop)), ids_in(queue_of(shop, "queues/other"))) == ([kept.id], [])
+    assert [result.state for result in (kept, single, bulk[-1])] == [states.PENDING, *[states.REVOKED] * 2]
+
+
+@pytest.mark.parametrize("task_id", ["reminder", str(uuid.UUID(int=0, version=4)), "x" * 2000], ids=len)
+def test_delayed_celery_tasks_may_share_an_id(shop, task_id):
+    def send():
+        shop.send_task("do", ["a"], countdown=3600, task_id=task_id, ignore_result=True)
+
+    send()
+    send()
+    assert queue_of(shop).qsize() == 2
+    with pipeline():
+        send()
+    assert queue_of(shop).qsize() == (2 if len(task_id) == 36 else 3)
+
+
+def test_revoked_delayed_celery_chord_member_fails_its_chord(shop, tmp_path):
+    do = shop.tasks["do"]
+    with worker(shop, tmp_path, "-c1"):
+        assert eventually(lambda: shop.control.ping(["w@test"]))
+        callback = chord([do.s("member").set(countdown=3600)], do.s())()
+        callback.parent.revoke()
+        assert isinstance(callback.get(WAIT_S, propagate=False), ChordError | TaskRevokedError)
+        assert eventually(lambda: queue_of(shop).unfinished() == 0)
+    assert runs_in(tmp_path) == []
+
+
+def test_celery_worker_sees_revoked_delayed_task_if_app_has_handler(shop, tmp_path):
+    def on_revoked(**_):
+        pass
+
+    signals.task_revoked.connect(on_revoked)
+    try:
+        with worker(shop, tmp_path, "-c1", "--loglevel=info"):
+            assert eventually(lambda: shop.control.ping(["w@test"]))
+            shop.tasks["do"].apply_async(["a"], countdown=3600).revoke()
+            assert eventually(lambda: "Discarding revoked task" in (tmp_path / "log").read_text())
+    finally:
+        signals.task_revoked.disconnect(on_revoked)
+
+
+def test_celery_revoke_leaves_delayed_task_before_cluster_version_6(shop, monkeypatch):
+    monkeypatch.setattr(aio.Client, "cluster_version", 5)
+    monkeypatch.setattr(aio.Queue, "cancel", None)
+    shop.tasks["do"].apply_async(["a"], countdown=3600).revoke()
+    assert [item.key for item in queue_of(shop).items()] == [None]
+
+
+def test_paused_celery_queue_keeps_its_tasks_while_other_queues_run(shop, tmp_path):
+    do = shop.tasks["do"]
+    with worker(shop, tmp_path, "-c1", "-Qcelery,other"):
+        assert do.delay("before").get(WAIT_S) == "before"
+        queue_of(shop).pause()
+        paused = do.delay("paused")
+        assert do.apply_async(["other"], queue="other").get(WAIT_S) == "other"
+        assert ids_in(queue_of(shop)) == [paused.id]
+        queue_of(shop).resume()
+        assert paused.get(WAIT_S) == "paused"

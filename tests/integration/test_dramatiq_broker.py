@@ -335,3 +335,20 @@ def test_dramatiq_deployments_do_not_dead_letter_a_message(url):
             consumer = broker.consume("default", timeout=WAIT_MS)
             consumer.requeue([next(consumer)])
             assert list(broker.dead_letters()) == []
+
+
+def test_paused_dramatiq_queue_keeps_its_messages_while_other_queues_run(broker):
+    done, queue = [], Queue("queues/default", client=broker.client)
+    note = dramatiq.actor(lambda what: done.append(what), actor_name="note", broker=broker)
+    other = dramatiq.actor(lambda: done.append("other"), actor_name="other", queue_name="b", broker=broker)
+    with working(broker):
+        note.send("before")
+        broker.join("default", timeout=WAIT_MS)
+        queue.pause()
+        note.send("paused")
+        other.send()
+        broker.join("b", timeout=WAIT_MS)
+        assert (done, queue.qsize()) == (["before", "other"], 1)
+        queue.resume()
+        broker.join("default", timeout=WAIT_MS)
+    assert done == ["before", "other", "paused"]
