@@ -369,7 +369,7 @@ class AsyncClientBase:
                 on_state=self._notify_listeners,
             )
             if self._slow_call_s is not None:
-                from raftcoord.client.slow_calls import log_slow_calls
+                from raftcoord.client.session.slow_calls import log_slow_calls
 
                 log_slow_calls(
                     self._own_core.dispatcher, "request", self._slow_call_s, self._own_core.loop.time

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 from msgspec.structs import astuple
 
 SLOT_BYTES: Final = 48  # overhead per element of a list or table
@@ -31,8 +31,13 @@ def size_of(value: Any) -> int:
         return len(value)
     if kind in FIXED_SIZE_TYPES:
         return 0
-    if isinstance(value, Struct):  # encoded as a list, preceded by its tag if it has one
-        value = astuple(value) if value.__struct_config__.tag is None else (None, *astuple(value))
+    if isinstance(value, Struct):
+        config = value.__struct_config__
+        if not config.array_like:  # a map without its defaults, which is how a snapshot returns it
+            return size_of(to_builtins(value, builtin_types=(bytes,)))
+        value = astuple(value) if config.tag is None else (None, *astuple(value))
+    elif kind is dict:
+        value = value.values()  # the slot covers the key, which is a field name
     size_bytes = SLOT_BYTES * len(value)
     for part in value:
         kind = type(part)

@@ -125,7 +125,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "client core follower_reads background callbacks fencing leaks",
         "current",
         "session",
-        "net slow_calls",
+        "net",
         "addresses deadline timeouts typed_values token_source call_owner releases logs states limit_errors",
         "user_code event_loop",
         "green",
@@ -285,7 +285,7 @@ def part_of(names: Sequence[str]) -> str:
     module = names[2] if len(names) > 2 else "state"
     if module.startswith("sync"):
         return SYNC_HANDLE
-    for ending, part in (("operations", OPERATIONS), ("handle", HANDLE)):
+    for ending, part in (("operations", OPERATIONS), ("options", OPERATIONS), ("handle", HANDLE)):
         if module.endswith(ending):
             return part
     return STATE

@@ -170,12 +170,7 @@ class Queue(TypedHandle[T]):
         self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
-        arguments = {
-            name: value
-            for name, value in self._arguments.items()
-            if name != "time_limit" or value is not None
-        }
-        return {**super()._options(), **arguments}  # a subclass may not accept `time_limit`
+        return {**super()._options(), **self._arguments}
 
     @property
     def maxsize(self) -> int | None:

@@ -71,6 +71,10 @@ class QueueServing(QueueStorage):
         """Whether an item is ready, and the queue is running and below its limit on claims."""
         return queue.items.length > 0 and len(queue.claims) < HOLDERS_MAX and not queue.is_paused
 
+    @staticmethod
+    def has_too_many_claims(queue: Queue) -> bool:
+        return len(queue.claims) >= HOLDERS_MAX
+
     def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
         """Claim the first item for a session. Return the fencing token and the claim."""
         queue.last_number += 1

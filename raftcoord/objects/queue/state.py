@@ -75,7 +75,6 @@ from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.serving import TOO_LARGE
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import HOLDERS_MAX
 
 _EMPTY: Result = (int(Code.EMPTY), None)
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
@@ -172,7 +171,7 @@ class Queues(QueueControl):
         return result
 
     def _claim_from(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> Result:
-        if len(queue.claims) >= HOLDERS_MAX:
+        if self.has_too_many_claims(queue):
             return _TOO_MANY_CLAIMS
         if not queue.getters and queue.items and not queue.is_paused:
             return OK, self._claim_result(queue, session, sequence, operation)

@@ -17,7 +17,7 @@ from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock import state as lock_state
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue import state as queue_state
+from raftcoord.objects.queue import serving
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
@@ -146,7 +146,7 @@ def test_rewritten_ephemeral_variable_counts_once_toward_hold_limit(
 
 
 def test_claim_count_per_queue_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_state, "HOLDERS_MAX", 1)
+    monkeypatch.setattr(serving, "HOLDERS_MAX", 1)
     worker, waiting = harness.open(), harness.open()
     waiting.send(queue.Claim(b"q"))
     worker.send(queue.Claim(b"q"))

@@ -100,7 +100,13 @@ def test_take_back_wakes_a_waiting_worker_and_is_told_from_a_closed_queue(harnes
 
 @pytest.mark.parametrize(
     "take",
-    [ops.Get(JOBS, 1), ops.Claim(JOBS), ops.ClaimMany([JOBS], 2, []), ops.ClaimMany([DEAD, JOBS], 1, [])],
+    [
+        ops.Get(JOBS, 1),
+        ops.Claim(JOBS),
+        ops.ClaimMany([JOBS], 2, []),
+        ops.GetMapped(JOBS, 1, OptionMap(dead_letters=DEAD, yields=True)),
+        ops.ClaimMany([DEAD, JOBS], 1, []),
+    ],
 )
 @pytest.mark.parametrize("waits_first", [False, True])
 def test_paused_queue_serves_no_consumer_until_resumed(harness, take, waits_first):
