@@ -161,6 +161,7 @@ PURE_PACKAGES = frozenset({"machine", "protocol", OPERATIONS, STATE, KINDS})
 PURE_MODULES = frozenset(
     {"builtins", "__future__", "abc", "base64", "binascii", "bisect", "calendar", "collections"}
     | {
+        "contextlib",
         "dataclasses",
         "datetime",
         "decimal",
