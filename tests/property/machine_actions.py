@@ -8,7 +8,7 @@ steps therefore stay meaningful when a list is shrunk.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final, TypeAlias
@@ -30,7 +30,7 @@ from random_operations import (
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim, ClaimMany
+from raftcoord.objects.queue.operations import Claim, ClaimMany, Place
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
@@ -156,6 +156,7 @@ class Player:
         self.sent: dict[int, list[Operation[Any]]] = {}  # by session, from sequence number 1
         self._numbers: list[tuple[int, int, Operation[Any]]] = []  # (number, session, operation)
         self._last_number = 0
+        self.places_in: Callable[[bytes], list[Place]] = lambda name: []  # the ids of a queue's items
         self._commands: list[Command[Any]] = []
 
     def commands_of(self, step: Step) -> list[Command[Any]]:
@@ -236,6 +237,9 @@ class Player:
             if isinstance(value, list) and kind_of(template.operation) == "store":
                 own = [number for number, holder, _ in self._numbers if holder == session]
                 fields[name] = filled_in(value, own[-1] if own else 0)
+            if isinstance(value, Place):
+                places = self.places_in(fields["name"]) or [Place(0, 0, 0)]
+                fields[name] = places[(value.priority + sequence) % len(places)]
             if not isinstance(value, Answered):
                 continue
             if kind_of(template.operation) == "session":

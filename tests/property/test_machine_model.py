@@ -43,7 +43,7 @@ from random_operations import Template, questions
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import ALL, Get
+from raftcoord.objects.queue.operations import ALL, PAGE_ITEMS_MAX, Get, ItemsPlaced, Place, Resume
 from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
@@ -72,6 +72,7 @@ class Comparison:
         self.model.version = THIS_RELEASE.max_version
         self.machine.apply(0, [by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name))])
         self.player = Player()
+        self.player.places_in = self._places_in
         self.last_number = self.floor = self.steps = 0
         self.is_transaction = False
         for nonce in range(2):
@@ -96,6 +97,14 @@ class Comparison:
         assert self.machine.next_deadline_ms() == self.model.next_deadline_ms()
         assert self.machine.store_bytes == size_of_store(self.machine)
         assert counted_by_prefix(self.machine) == recounted_by_prefix(self.machine)
+
+    def _places_in(self, name: bytes) -> list[Place]:
+        """List the ids of a queue's items, and tell the model."""
+        _, (_, items) = self.machine.query(ItemsPlaced(name, PAGE_ITEMS_MAX))
+        places = [Place(*item[-1]) for item in items]
+        if places:
+            self.model.of(Queues).table[name].learn_places(places)
+        return places
 
     def _play(self, step: Step) -> None:
         sessions = list(self.machine.sessions())
@@ -184,8 +193,9 @@ class Comparison:
         drained: Counter[bytes] = Counter()
         self._play(Pass(RETRY_DELAY_MS_MAX))  # until all items are due
         for sequence, name in enumerate(QUEUE_NAMES, 1):
-            command = Command(session.id, sequence, 0, Get(name, ALL, wait=False))
-            drained.update(self.machine.apply(self.player.now_ms, [command]).results[0][1])
+            resume = Command(session.id, 2 * sequence - 1, 0, Resume(name))
+            drain = Command(session.id, 2 * sequence, 0, Get(name, ALL, wait=False))
+            drained.update(self.machine.apply(self.player.now_ms, [resume, drain]).results[1][1])
         assert drained + Counter(queues.dropped) == +there
 
 

@@ -21,7 +21,8 @@ from raftcoord.objects.queue.items import value_of
 from raftcoord.protocol.cron import parse_schedule
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.simulator.kinds.election import START_TIME_S
-from raftcoord.simulator.kinds.queue_model import Item, Queue, Queues
+from raftcoord.simulator.kinds.queue_model import Queues
+from raftcoord.simulator.kinds.queue_records import Item, Queue
 from raftcoord.simulator.kinds.schedule import DUE, REMINDERS, Schedules
 from raftcoord.simulator.model.store import Model
 from raftcoord.simulator.scenarios.scenario import Settings

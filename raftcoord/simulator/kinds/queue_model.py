@@ -7,7 +7,6 @@ loans and claims are kept in one list, in delivery order.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
@@ -20,8 +19,10 @@ from raftcoord.protocol.versions import (
     FIRST_DELIVERY_BATCHED_SINCE,
     ITEM_FAILURES_SINCE,
     LAST_DELIVERY_ALONE_SINCE,
+    REPLACED_OPTIONS_SINCE,
     STABLE_ITEM_ORDER_SINCE,
 )
+from raftcoord.simulator.kinds.queue_records import Delivery, Item, Queue, Readable
 from raftcoord.simulator.model import limits
 from raftcoord.simulator.model.store import (
     ANYTHING,
@@ -41,77 +42,17 @@ TOO_MANY_KEYS: Final[OperationResult] = (Code.LIMIT, "too many keys that this qu
 TOO_LARGE: Final[OperationResult] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
 OVER_MAXSIZE: Final[OperationResult] = (Code.TOO_LARGE, "more items than the queue's maxsize")
 TOO_MANY_OBJECTS: Final[OperationResult] = (Code.LIMIT, "too many objects of this kind")
-OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
+OPTIONS: Final = (
+    "maxsize",
+    "retry_delay_ms",
+    "deliveries_max",
+    "dead_letters",
+    "unused_ttl_ms",
+    "time_limit_ms",
+)
+REPLACED_MAX: Final = 16
 TOO_MANY_PLACES: Final[OperationResult] = (Code.LIMIT, "too many calls wait for several queues")
 _LONG_AGO: Final = -(2**60)
-
-
-@dataclass(eq=False)
-class Item:
-    """A queue item."""
-
-    value: bytes
-    key: bytes | None = None
-    priority: int = 0
-    headers: bytes | None = None
-    once_for_ms: int = 0
-    deliveries: int = 0  # counts only claims
-    due_ms: int = 0
-    is_retry: bool = False
-    expires_ms: int | None = None
-    order: int = 0  # its position among items of the same priority
-    failure: list[Any] | None = None  # its time includes the outages before it
-
-    def for_other_queue(self) -> Item:
-        """Return the item as it enters a dead-letter queue, or returns from one."""
-        return Item(self.value, priority=self.priority, headers=self.headers, failure=self.failure)
-
-
-@dataclass(eq=False)
-class Queue:
-    """A queue, from its creation until it is closed or pruned."""
-
-    options: dict[str, Any] = field(default_factory=dict)
-    items: list[Item] = field(default_factory=list)
-    delayed: list[Item] = field(default_factory=list)
-    # key -> end of its window; None until consumed
-    once: dict[bytes, int | None] = field(default_factory=dict)
-    idle_since_ms: int | None = None
-
-    @property
-    def waiting(self) -> list[Item]:
-        """The ready and delayed items, without loans and claims."""
-        return self.items + self.delayed
-
-    def insert(self, item: Item) -> None:
-        """Insert a ready item by priority and order."""
-        self.items = sorted([*self.items, item], key=lambda one: (-one.priority, one.order))
-
-    @property
-    def expires_ms(self) -> int | None:
-        """When the idle queue will be closed, or None if its idle timer is not running."""
-        return None if self.idle_since_ms is None else self.idle_since_ms + self.options["unused_ttl_ms"]
-
-    @property
-    def values(self) -> list[bytes]:
-        return [item.value for item in self.waiting]
-
-    def is_last_delivery(self, item: Item) -> bool:
-        """Whether the item has reached `deliveries_max`."""
-        deliveries_max: int = self.options.get("deliveries_max", 0)
-        return 0 < deliveries_max <= item.deliveries
-
-
-@dataclass(eq=False)
-class Delivery:
-    """Items delivered to a session: a loan, or a claim on one item if `fence` is set."""
-
-    session: int
-    sequence: int
-    queue: Queue
-    items: list[Item]
-    fence: Number | None = None
-    worker: str = ""
 
 
 class _ContiguousSliceOf:
@@ -150,16 +91,40 @@ class Queues(ObjectKind):
     def names(self) -> Iterable[bytes]:
         return self.table
 
-    def state(self, name: bytes) -> list[Any] | None:
+    def state(self, name: bytes) -> Readable | None:
         if name not in self.table:
             return None
         queue = self.table[name]
-        return [
-            [one.value, one.priority, one.headers, one.key, one.deliveries, due, one.expires_ms and ANYTHING]
-            + ([] if one.failure is None else [[one.failure[0], ANYTHING, *one.failure[2:]]])
-            for due, items in ((None, queue.items), (ANYTHING, sorted(queue.delayed, key=lambda x: x.due_ms)))
-            for one in items
+        items = [
+            self._shown(item, ANYTHING if index >= len(queue.items) else None, item.expires_ms and ANYTHING)
+            for index, item in enumerate(queue.listed)
         ]
+        claims = []
+        for claim in self._claims_on(queue):
+            *item, failure = self._shown(claim.items[0], None, None)
+            times = ANYTHING, claim.deadline_ms and ANYTHING
+            claims.append([claim.fence, claim.session, self._worker_of(claim), *times, item, failure])
+        return Readable(items, claims, queue.is_paused, dict(queue.options))
+
+    @staticmethod
+    def _shown(item: Item, due_in_ms: Any, expires_in_ms: Any) -> list[Any]:
+        failure = item.failure and [item.failure[0], ANYTHING, *item.failure[2:]]
+        return [
+            item.value,
+            item.priority,
+            item.headers,
+            item.key,
+            item.deliveries,
+            due_in_ms,
+            expires_in_ms,
+            failure,
+        ]
+
+    def _claims_on(self, queue: Queue) -> list[Delivery]:
+        return [taken for taken in self.deliveries if taken.queue is queue and taken.fence is not None]
+
+    def _worker_of(self, claim: Delivery) -> str:
+        return claim.worker if claim.session in self.store.sessions | self.store.ending else ""
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         listings = [kind for kind in (ops.ItemsExplained, ops.Items) if kind.since <= self.store.version]
@@ -180,10 +145,11 @@ class Queues(ObjectKind):
     def prune(self) -> None:
         for name, queue in list(self.table.items()):
             is_taken_from = any(taken.queue is queue for taken in self.deliveries)
-            if not (queue.waiting or queue.options or queue.once or is_taken_from or self.wait_queue(name)):
+            has_settings = queue.options or queue.is_paused or queue.revoked
+            if not (queue.waiting or has_settings or queue.once or is_taken_from or self.wait_queue(name)):
                 del self.table[name]
             is_claimed = any(taken.queue is queue and taken.fence is not None for taken in self.deliveries)
-            is_used = is_claimed or not all(map(self.wait_priority, self.wait_queue(name)))
+            is_used = is_claimed or queue.is_paused or not all(map(self.wait_priority, self.wait_queue(name)))
             if queue.options.get("unused_ttl_ms") and queue.idle_since_ms is None and not is_used:
                 queue.idle_since_ms = self.store.now_ms
 
@@ -232,11 +198,15 @@ class Queues(ObjectKind):
         return rejection
 
     def _rejection(self, queue_name: bytes, given: Declared | None, count: int) -> OperationResult | None:
-        options, named = (self.table.get(queue_name) or Queue()).options, self._explicit_options(given)
+        queue = self.table.get(queue_name) or Queue()
+        options, named = queue.options, self._explicit_options(given)
         if given is not None and not given.yields:
-            for name, value in named.items():
-                if options.get(name, value) != value:
+            conflicts = [name for name, value in named.items() if options.get(name, value) != value]
+            for name in conflicts:
+                if (name, named[name]) not in queue.replaced:
                     return Code.CONFLICT, [name, options[name]]
+            if conflicts:
+                return Code.CONFLICT, [conflicts[0], options[conflicts[0]], 0, True]
             is_endless = not named.get("deliveries_max", options.get("deliveries_max"))
             if self.store.version >= DEAD_LETTER_CHECK_SINCE and "dead_letters" in named and is_endless:
                 return Code.CONFLICT, ["deliveries_max", 0]
@@ -251,10 +221,31 @@ class Queues(ObjectKind):
 
     def do_configure(self, session_id: int, sequence: int, operation: ops.Configure) -> OperationResult:
         self._open(operation.name, None, is_use=True)
-        self.table[operation.name].options |= self._explicit_options(operation.options)
+        queue, named = self.table[operation.name], self._explicit_options(operation.options)
+        if isinstance(operation, ops.ConfigureMapped) and operation.options.yields:
+            named |= queue.options
+        if self.store.version >= REPLACED_OPTIONS_SINCE:
+            old = [
+                (name, queue.options[name])
+                for name in named
+                if queue.options.get(name, named[name]) != named[name]
+            ]
+            queue.replaced = ([pair for pair in queue.replaced if pair not in old] + old)[-REPLACED_MAX:]
+        queue.options |= named
         return Code.OK, None
 
     do_configure_timed = do_configure
+
+    def do_pause(self, session_id: int, sequence: int, operation: ops.Pause) -> OperationResult:
+        self._open(operation.name, None, is_use=True)
+        queue = self.table[operation.name]
+        was_paused, queue.is_paused = queue.is_paused, True
+        return Code.OK, not was_paused
+
+    def do_resume(self, session_id: int, sequence: int, operation: ops.Resume) -> OperationResult:
+        queue = self.table.get(operation.name) or Queue()
+        was_paused, queue.is_paused = queue.is_paused, False
+        return Code.OK, was_paused
 
     # Items.
 
@@ -341,13 +332,13 @@ class Queues(ObjectKind):
         if item.once_for_ms and item.key is not None:
             del queue.once[item.key]
 
-    @staticmethod
-    def _events(queue: Queue) -> list[tuple[int, str, Any]]:
+    def _events(self, queue: Queue) -> list[tuple[int, str, Any]]:
         """Return a queue's pending timed events as (time, action, subject), in order."""
         events: list[tuple[int | None, str, Any]] = [
             *((until_ms, "forget", key) for key, until_ms in sorted(queue.once.items())),
             *((item.due_ms, "due", item) for item in queue.delayed),
             *((item.expires_ms, "drop", item) for item in sorted(queue.items, key=lambda one: one.priority)),
+            *((claim.deadline_ms, "time out", claim) for claim in self._claims_on(queue)),
             (queue.expires_ms, "close", None),
         ]
         timed = [(time_ms, what, part) for time_ms, what, part in events if time_ms is not None]
@@ -369,6 +360,8 @@ class Queues(ObjectKind):
         elif what == "drop":
             queue.items.remove(part)
             self._drop(queue, part)
+        elif what == "time out":
+            self._revoke(part, "timed_out", None)
         else:
             self.dropped += queue.values
             self.do_close(0, 0, ops.Close(name))
@@ -386,11 +379,32 @@ class Queues(ObjectKind):
 
     def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
         queue = self.table.get(operation.name) or Queue()
-        items = [*queue.items, *sorted(queue.delayed, key=lambda item: item.due_ms)][: operation.count_max]
+        items = queue.listed[: operation.count_max]
         for item in items:
-            (queue.items if item in queue.items else queue.delayed).remove(item)
+            queue.remove(item)
             self._drop(queue, item)
         return Code.OK, len(items)
+
+    def do_cancel(self, session_id: int, sequence: int, operation: ops.CancelItem) -> OperationResult:
+        queue = self.table.get(operation.name) or Queue()
+        item = queue.find(operation.item)
+        if item is not None:
+            queue.remove(item)
+            self._drop(queue, item)
+        return Code.OK, item is not None
+
+    def do_reschedule(self, session_id: int, sequence: int, operation: ops.Reschedule) -> OperationResult:
+        queue, now_ms = self.table.get(operation.name) or Queue(), self.store.now_ms
+        item = queue.find(operation.item)
+        if item is None:
+            return Code.OK, False
+        if item.expires_ms is not None:
+            ready_ms = max(item.due_ms, now_ms) if item in queue.delayed else now_ms
+            item.expires_ms = now_ms + operation.delay_ms + max(1, item.expires_ms - ready_ms)
+        queue.remove(item)
+        item.place = None
+        self._add(queue, item, operation.delay_ms)
+        return Code.OK, True
 
     def do_move(self, session_id: int, sequence: int, operation: ops.Move) -> OperationResult:
         source = self.table.get(operation.name) or Queue()
@@ -419,10 +433,10 @@ class Queues(ObjectKind):
         is_next = self._is_next(session_id, sequence, operation)
         count = operation.count
         if count == ops.ALL:
-            count = min(len(queue.items), limits.BATCH_ITEMS_MAX) if is_next else 0
+            count = min(len(queue.deliverable), limits.BATCH_ITEMS_MAX) if is_next else 0
             if count == 0:
                 return Code.OK, []
-        if is_next and len(queue.items) >= count:
+        if is_next and len(queue.deliverable) >= count:
             if sum(len(item.value) for item in queue.items[:count]) > limits.GET_BYTES_MAX:
                 return TOO_LARGE
             items, queue.items[:count] = queue.items[:count], []
@@ -447,6 +461,8 @@ class Queues(ObjectKind):
         self._on_dequeued(item)
         worker = (self.store.sessions.get(session_id) or self.store.ending[session_id]).name
         self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number(), worker))
+        if queue.options.get("time_limit_ms"):
+            self.deliveries[-1].deadline_ms = self.store.now_ms + queue.options["time_limit_ms"]
         result: list[Any] = [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
         if item.failure is not None and isinstance(operation, ops.ClaimExplained | ops.ClaimManyExplained):
             cause, time_ms, *others = item.failure
@@ -460,7 +476,7 @@ class Queues(ObjectKind):
         queue = self.table[operation.name]
         if not self._has_room_for_claim(queue):
             return None if self.store.wait_of(session_id, sequence) else TOO_MANY_CLAIMS
-        if self._is_next(session_id, sequence, operation) and queue.items:
+        if self._is_next(session_id, sequence, operation) and queue.deliverable:
             result = self._claim_first(session_id, sequence, queue, operation)
             return Code.OK, result if isinstance(operation, ops.ClaimLabelled) else result[:-1]
         return None if operation.wait else (Code.EMPTY, None)
@@ -475,7 +491,7 @@ class Queues(ObjectKind):
             found = [
                 (position, queue)
                 for position, name in enumerate(operation.names)
-                if (queue := self.table.get(name)) and queue.items and self._has_room_for_claim(queue)
+                if (queue := self.table.get(name)) and queue.deliverable and self._has_room_for_claim(queue)
                 if self._is_next(session_id, sequence, ops.Claim(name))
             ]
             return sorted(found, key=lambda one: -one[1].items[0].priority)
@@ -503,7 +519,7 @@ class Queues(ObjectKind):
         options = dict(zip(operation.names, operation.options, strict=False))
         for position, name in enumerate(operation.names):
             if (rejection := self._rejection(name, options.get(name), 1)) is not None:
-                return rejection[0], [*rejection[1], position]
+                return rejection[0], [*rejection[1][:2], position, *rejection[1][3:]]
         operations = [operation, *(wait.operation for wait in self.waits())]
         if (
             waits
@@ -526,19 +542,37 @@ class Queues(ObjectKind):
         self.store.voided_fences += [delivery.fence for delivery in closed if delivery.fence is not None]
         return Code.OK, queue is not None
 
-    def read_size(self, state: list[Any] | None, operation: ops.Size) -> OperationResult:
-        return Code.OK, len(state or ())
+    def read_size(self, state: Readable | None, operation: ops.Size) -> OperationResult:
+        return Code.OK, len((state or Readable()).items)
 
-    def read_items(self, state: list[Any] | None, operation: ops.Items) -> OperationResult:
-        length = None if isinstance(operation, ops.ItemsExplained) else len(ops.ListedItem._fields)
-        items = [item[:length] for item in state or [] if item[5] is not None or not operation.delayed]
+    def read_items(self, state: Readable | None, operation: ops.Items) -> OperationResult:
+        items = [item for item in (state or Readable()).items if item[5] is not None or not operation.delayed]
+        if isinstance(operation, ops.ItemsPlaced):
+            items = [[*item, ANYTHING] for item in items]
+        else:
+            items = [
+                item if item[-1] and isinstance(operation, ops.ItemsExplained) else item[:-1]
+                for item in items
+            ]
         if operation.after is not None:  # the workload checks that pages are consecutive
             return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
         page = items[: operation.count_max]
         return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
 
-    def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
-        return Code.OK, ANYTHING  # the readable state has no loans or claims
+    def read_unfinished(self, state: Readable | None, operation: ops.Unfinished) -> OperationResult:
+        return Code.OK, ANYTHING  # the readable state has no loans
+
+    def read_claims(self, state: Readable | None, operation: ops.Claims) -> OperationResult:
+        claims = [claim for claim in (state or Readable()).claims if claim[0].assigned > operation.after]
+        page = claims[: operation.count_max]
+        return Code.OK, [None if len(page) == len(claims) else page[-1][0], page]
+
+    def read_status(self, state: Readable | None, operation: ops.Summarize) -> OperationResult:
+        items, claims, is_paused, options = state or Readable()
+        ready = sum(item[5] is None for item in items)
+        times = [ANYTHING if count else None for count in (ready, len(claims), len(claims))]
+        counts = ready, len(items) - ready, len(claims), ANYTHING
+        return Code.OK, [*counts, is_paused, *times, ANYTHING, options]
 
     # Loans and claims.
 
@@ -621,10 +655,40 @@ class Queues(ObjectKind):
                 return delivery if delivery.queue is self.table.get(name) else None
         return None
 
+    def _not_holder(self, name: bytes, fence: int) -> OperationResult:
+        """Return the error for a claim that is not held. A token below a revoked one may count as revoked."""
+        revoked = [number.assigned for number in (self.table.get(name) or Queue()).revoked]
+        if fence in revoked:
+            return Code.NOT_HOLDER, ops.REVOKED
+        return (Code.NOT_HOLDER, ANYTHING) if fence < max(revoked, default=0) else NOT_HOLDER
+
+    def do_extend(self, session_id: int, sequence: int, operation: ops.Extend) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
+        if claim is None:
+            return self._not_holder(operation.name, operation.fence)
+        if claim.deadline_ms is not None:
+            for_ms = claim.queue.options["time_limit_ms"] if operation.for_ms is None else operation.for_ms
+            claim.deadline_ms = max(claim.deadline_ms, self.store.now_ms + for_ms)
+        return Code.OK, None
+
+    def do_take_back(self, session_id: int, sequence: int, operation: ops.TakeBack) -> OperationResult:
+        for claim in self._claims_on(self.table.get(operation.name) or Queue()):
+            if claim.fence is not None and claim.fence.value == operation.fence:
+                self._revoke(claim, "taken_back", operation.delay_ms)
+                return Code.OK, True
+        return Code.OK, False
+
+    def _revoke(self, claim: Delivery, cause: str, delay_ms: int | None) -> None:
+        assert claim.fence is not None
+        claim.queue.revoked.append(claim.fence)
+        self.store.voided_fences.append(claim.fence)
+        self._fail(claim, cause, self._worker_of(claim))
+        self._retry(claim, delay_ms)
+
     def do_ack(self, session_id: int, sequence: int, operation: ops.Ack) -> OperationResult:
         claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
-            return NOT_HOLDER
+            return self._not_holder(operation.name, operation.fence)
         self.deliveries.remove(claim)
         self._start_dedup_window(claim.queue, claim.items[0])
         return Code.OK, None
@@ -632,25 +696,28 @@ class Queues(ObjectKind):
     def do_nack(self, session_id: int, sequence: int, operation: ops.Nack) -> OperationResult:
         claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
-            return NOT_HOLDER
+            return self._not_holder(operation.name, operation.fence)
         self.nacked.add(operation.fence)
         self._fail(claim, "nack", claim.worker, getattr(operation, "reason", None) or ops.NO_REASON)
+        self._retry(claim, operation.delay_ms)
+        return Code.OK, None
+
+    def _retry(self, claim: Delivery, delay_ms: int | None) -> None:
+        """Requeue or dead-letter the item of a failed delivery."""
         if self._is_dead(claim):
             self._dead_letter(claim)
         else:
             self.deliveries.remove(claim)
-            delay_ms = operation.delay_ms
             if delay_ms is None:
                 first_ms = claim.queue.options.get("retry_delay_ms", 1000)
                 doubled_ms = first_ms * 2 ** (claim.items[0].deliveries - 1)
                 delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
             self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
-        return Code.OK, None
 
     def do_unclaim(self, session_id: int, sequence: int, operation: ops.Unclaim) -> OperationResult:
         claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
-            return NOT_HOLDER
+            return self._not_holder(operation.name, operation.fence)
         claim.items[0].deliveries -= 1
         self._requeue(claim)
         return Code.OK, None

@@ -75,6 +75,8 @@ class Offset:
 
 def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
     """Whether `actual` matches `expected`. Binds unknown numbers, and passes each value to `on_new`."""
+    if expected is ANYTHING:
+        return True
     if isinstance(expected, Number):
         if expected.value is None:
             on_new(actual)

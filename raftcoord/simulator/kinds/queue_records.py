@@ -1,0 +1,118 @@
+"""The data of the queue model. Its rules are in `queue_model.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from raftcoord.objects.queue import operations as ops
+from raftcoord.simulator.model.store import Number
+
+
+@dataclass(eq=False)
+class Item:
+    """A queue item."""
+
+    value: bytes
+    key: bytes | None = None
+    priority: int = 0
+    headers: bytes | None = None
+    once_for_ms: int = 0
+    deliveries: int = 0  # counts only claims
+    due_ms: int = 0
+    is_retry: bool = False
+    expires_ms: int | None = None
+    order: int = 0  # its position among items of the same priority
+    failure: list[Any] | None = None  # its time includes the outages before it
+    place: ops.Place | None = None  # its id in the last listing that `Queue.learn_places` saw
+
+    def for_other_queue(self) -> Item:
+        """Return the item as it enters a dead-letter queue, or returns from one."""
+        return Item(self.value, priority=self.priority, headers=self.headers, failure=self.failure)
+
+
+@dataclass(eq=False)
+class Queue:
+    """A queue, from its creation until it is closed or pruned."""
+
+    options: dict[str, Any] = field(default_factory=dict)
+    items: list[Item] = field(default_factory=list)
+    delayed: list[Item] = field(default_factory=list)
+    # key -> end of its window; None until consumed
+    once: dict[bytes, int | None] = field(default_factory=dict)
+    idle_since_ms: int | None = None
+    is_paused: bool = False
+    replaced: list[tuple[str, Any]] = field(default_factory=list)  # option values, oldest first
+    revoked: list[Number] = field(default_factory=list)  # the fencing tokens of revoked claims
+
+    @property
+    def deliverable(self) -> list[Item]:
+        """The items that consumers can get."""
+        return [] if self.is_paused else self.items
+
+    @property
+    def listed(self) -> list[Item]:
+        """The ready and delayed items, in the order of a listing."""
+        return self.items + sorted(self.delayed, key=lambda item: item.due_ms)
+
+    def learn_places(self, places: list[ops.Place]) -> None:
+        """Adopt the ids in a complete listing. They are opaque, so the model cannot predict them."""
+        for item, place in zip(self.listed, places, strict=True):
+            item.place = place
+
+    def find(self, wanted: bytes | ops.Place) -> Item | None:
+        """Return the first waiting item with this key or id. An id lapses when the item's delay ends."""
+        if isinstance(wanted, bytes):
+            return next((item for item in self.listed if item.key == wanted), None)
+        items = self.delayed if wanted.priority < 0 else self.items
+        return next((item for item in items if item.place == wanted), None)
+
+    def remove(self, item: Item) -> None:
+        """Remove a ready or delayed item."""
+        (self.items if item in self.items else self.delayed).remove(item)
+
+    @property
+    def waiting(self) -> list[Item]:
+        """The ready and delayed items, without loans and claims."""
+        return self.items + self.delayed
+
+    def insert(self, item: Item) -> None:
+        """Insert a ready item by priority and order."""
+        self.items = sorted([*self.items, item], key=lambda one: (-one.priority, one.order))
+
+    @property
+    def expires_ms(self) -> int | None:
+        """When the idle queue will be closed, or None if its idle timer is not running."""
+        return None if self.idle_since_ms is None else self.idle_since_ms + self.options["unused_ttl_ms"]
+
+    @property
+    def values(self) -> list[bytes]:
+        return [item.value for item in self.waiting]
+
+    def is_last_delivery(self, item: Item) -> bool:
+        """Whether the item has reached `deliveries_max`."""
+        deliveries_max: int = self.options.get("deliveries_max", 0)
+        return 0 < deliveries_max <= item.deliveries
+
+
+@dataclass(eq=False)
+class Delivery:
+    """Items delivered to a session: a loan, or a claim on one item if `fence` is set."""
+
+    session: int
+    sequence: int
+    queue: Queue
+    items: list[Item]
+    fence: Number | None = None
+    worker: str = ""
+    deadline_ms: int | None = None  # when a claim times out
+
+
+class Readable(NamedTuple):
+    """What reads can see of a queue. The default is a queue that does not exist."""
+
+    items: Sequence[list[Any]] = ()  # the fields of `ListedItem`, then the failure
+    claims: Sequence[list[Any]] = ()  # the fields of `ListedClaim`
+    is_paused: bool = False
+    options: dict[str, Any] | None = None
