@@ -9,6 +9,10 @@ import (
 	"time"
 )
 
+// leaseWritesMax limits the concurrent writes under one lease. Before cluster version 6, a renewal queues
+// behind all of them at the gateway.
+const leaseWritesMax = 16
+
 // Lease is a held lock, semaphore slot, leadership or claim. It is renewed in the background until it ends.
 type Lease struct {
 	// FencingToken grows with each grant. Send it with writes to other systems, because a paused process can
@@ -20,6 +24,7 @@ type Lease struct {
 	releaseRoute string
 	ctx          context.Context
 	cancel       context.CancelFunc
+	writes       chan struct{} // has an element for each write in progress
 
 	// endingCall is held during a call that ends the lease. A renewal that fails because that call has just
 	// applied must not cancel the context while the call is still retrying for its lost response.
@@ -92,10 +97,16 @@ func (l *Lease) ending(call func() error) func() error {
 // write makes a write under the lease. If the cluster refuses the lease, the holder must stop: renewals of
 // a lease that has used up its transactions would still succeed.
 func (l *Lease) write(ctx context.Context, route string, body object, out any) error {
+	startedAt := time.Now() // the wait for a slot counts towards the time for retries
+	select {
+	case l.writes <- struct{}{}:
+		defer func() { <-l.writes }()
+	case <-ctx.Done(): // a call sends nothing after its context has ended
+	}
 	if loss := l.Err(); ctx.Err() != nil && errors.Is(loss, ErrLeaseLost) { // the loss may have ended ctx
 		return &Error{Route: route, Code: ErrLeaseLost, Message: loss.Error(), cause: ctx.Err()}
 	}
-	err := l.client.call(ctx, &request{route: route, body: body, key: randomID()}, out)
+	err := l.client.call(ctx, &request{route: route, body: body, key: randomID(), startedAt: startedAt}, out)
 	// An ending call may be the cause. It needs the context until it has its response, and then ends it.
 	if errors.Is(err, ErrLeaseLost) && l.endingCall.TryLock() {
 		defer l.endingCall.Unlock()
@@ -231,6 +242,7 @@ func (c *Client) hold(ctx context.Context, call grantCall, r *request, granted g
 		client:       c,
 		id:           granted.Lease,
 		releaseRoute: call.releaseRoute,
+		writes:       make(chan struct{}, leaseWritesMax),
 		deadline:     deadlineOf(r, granted),
 	}
 	if time.Until(lease.deadline) < ttl/3 { // the response was so slow that the lease may have ended

@@ -10,7 +10,7 @@ import (
 
 const (
 	unackedMax = 50_000           // half of the responses that a session can store
-	keysFor    = 10 * time.Second // how long writes use keys after a gateway or the cluster was too old
+	keysFor    = 10 * time.Second // how long writes use keys after numbering was refused
 )
 
 // session numbers a client's writes. It holds nothing, needs no renewals, and expires when it is idle.
@@ -94,11 +94,11 @@ func (c *Client) nextTicket(ctx context.Context, startedAt time.Time) (ticket, e
 		TTLMs   int64 `json:"ttl_ms"`
 	}
 	r := &request{route: "session/open", body: object{"holder": c.config.Name}, isRead: true, startedAt: startedAt}
-	if err := c.call(ctx, r, &opened); isAny(err, Code("not_found"), Code("upgrade_needed")) {
+	if err := c.call(ctx, r, &opened); isTemporary(err) || isAny(err, ErrUnauthenticated) {
+		return ticket{}, err
+	} else if err != nil { // not_found, upgrade_needed, or a proxy that does not know the route
 		n.useKeys()
 		return ticket{}, nil
-	} else if err != nil {
-		return ticket{}, err
 	}
 	s := &session{id: opened.Session, ttl: milliseconds(opened.TTLMs), usedAt: r.sentAt, last: 1, finished: map[int64]bool{}}
 	n.mutex.Lock()

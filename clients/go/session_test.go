@@ -85,6 +85,8 @@ func TestWritesFallBackToKeysAndReturnToNumbers(t *testing.T) {
 		"old gateway":   {"session/open", `{"error": "not_found", "applied": "no"}`, 404},
 		"old cluster":   {"session/open", `{"error": "upgrade_needed", "applied": "no"}`, 409},
 		"mixed release": {"variable/add", refusedOnce, 400},
+		"proxy 403":     {"session/open", "Forbidden", 403},
+		"proxy 404":     {"session/open", "<html>Not Found</html>", 404},
 	} {
 		isOld, refusal := true, refusal
 		old, _, keys := counting(client, func(route string, _ *http.Request, send sender) (*http.Response, error) {
@@ -98,6 +100,19 @@ func TestWritesFallBackToKeysAndReturnToNumbers(t *testing.T) {
 		isOld, old.numbering.keysUntil = false, time.Now()
 		equal(t, must(old.Add(ctx, name, 1)), 3)
 		equal(t, keys.Load(), 2)
+	}
+}
+
+func TestWritesDoNotFallBackToKeysAfterARejectedTokenOrAnOutage(t *testing.T) {
+	ctx, client := setup(t)
+	for status, code := range map[int]Code{401: ErrUnauthenticated, 503: ErrUnavailable} {
+		ctx, cancel := context.WithCancel(ctx)
+		refused, _, keys := counting(client, func(string, *http.Request, sender) (*http.Response, error) {
+			cancel()
+			return respond(status, `{"error": "`+string(code)+`", "applied": "no"}`)
+		})
+		failsWith(t, errorOf(refused.Add(ctx, "n", 1)), code)
+		equal(t, keys.Load() == 0 && refused.numbering.keysUntil.IsZero(), true)
 	}
 }
 
@@ -182,6 +197,41 @@ func TestALeaseEndsWhenItsTransactionIsRefused(t *testing.T) {
 	failsWith(t, lease.Err(), ErrLeaseLost)
 	succeeds(t, lease.Release())
 	succeeds(t, must(NewMutex(client, "m").TryLock(ctx)).Release())
+}
+
+func TestALeaseLimitsItsConcurrentWrites(t *testing.T) {
+	ctx, client := setup(t)
+	const limit = 16
+	arrived, resume, results := make(chan struct{}, 3*limit), make(chan struct{}), make(chan error, 2*limit)
+	stalled := withFault(client, func(route string, r *http.Request, send sender) (*http.Response, error) {
+		if route == "transaction" {
+			arrived <- struct{}{}
+			select {
+			case <-resume:
+			case <-r.Context().Done():
+				return hang(r)
+			}
+		}
+		return send()
+	})
+	lease := must(NewMutex(stalled, "m", longTTL).Lock(ctx))
+	for i := 0; i < 2*limit; i++ {
+		go func() { results <- errorOf(lease.Txn().Add("n", 1).Commit(ctx)) }()
+	}
+	for i := 0; i < limit; i++ {
+		<-arrived
+	}
+	brief, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+	defer cancel()
+	failsWith(t, errorOf(lease.Txn().Add("n", 1).Commit(brief)), context.DeadlineExceeded)
+	equal(t, len(arrived), 0)
+	succeeds(t, errorOf(lease.renew(ctx, time.Now().Add(time.Minute))))
+	close(resume)
+	for i := 0; i < 2*limit; i++ {
+		succeeds(t, <-results)
+	}
+	equal(t, must(client.Get(ctx, "n")).Value.String(), "32")
+	succeeds(t, lease.Release())
 }
 
 func TestTheDefaultNameFitsOlderGateways(t *testing.T) {
