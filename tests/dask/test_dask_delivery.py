@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from strict_run import WARNING_OPTIONS
 from waiting import eventually
 
 import raftcoord
@@ -130,7 +131,7 @@ def test_dask_get_delivers_once_if_session_is_lost_while_loop_is_blocked(
 
 def run(source: str, *arguments: str) -> str:
     process = subprocess.run(
-        [sys.executable, "-W", "error", "-c", source, *arguments],
+        [sys.executable, *WARNING_OPTIONS, "-c", source, *arguments],
         capture_output=True,
         text=True,
         check=False,

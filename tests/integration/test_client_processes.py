@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from strict_run import WARNING_OPTIONS
 from waiting import eventually
 
 import raftcoord
@@ -25,7 +26,7 @@ def client(cluster: LocalCluster) -> Iterator[raftcoord.Client]:
 
 def script(source: str, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-W", "error", "-c", source, *arguments],
+        [sys.executable, *WARNING_OPTIONS, "-c", source, *arguments],
         stdout=subprocess.PIPE,
         stdin=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -14,6 +14,7 @@ import tempfile
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from strict_run import WARNING_OPTIONS
 from waiting import eventually
 
 TIMEOUT_S = 90
@@ -91,7 +92,7 @@ class GatewayProcess:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
         arguments = [*(["--address", address] if address else []), *map(str, flags)]
         self.process = subprocess.Popen(
-            [sys.executable, "-W", "error", "-c", _MAIN, json.dumps(constants or {}), "http", *arguments],
+            [sys.executable, *WARNING_OPTIONS, "-c", _MAIN, json.dumps(constants or {}), "http", *arguments],
             stdout=subprocess.PIPE,
             stderr=self._log,
             env={**inherited, "RAFTCOORD_HTTP_LISTEN": "127.0.0.1:0", **(environment or {})},

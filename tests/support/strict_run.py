@@ -14,6 +14,12 @@ import pytest
 
 IS_STRICT: Final = os.environ.get("RAFTCOORD_TEST_STRICT") == "1"
 
+# Interpreter options that give a child process the warning filters of the test run (see pyproject.toml).
+_DEPRECATIONS: Final = (
+    () if IS_STRICT else ("DeprecationWarning", "PendingDeprecationWarning", "FutureWarning")
+)
+WARNING_OPTIONS: Final = ("-Werror", *(f"-Wignore::{category}" for category in _DEPRECATIONS))
+
 # The start of each allowed skip message, and why CI may skip that test.
 ALLOWED_SKIPS: Final = {
     "`make package` has Helm": "the release stage runs it",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -62,6 +63,19 @@ def test_only_strict_run_fails_on_skips_and_deprecations(tmp_path: Path, strict:
         ["sh", "-c", script, sys.executable], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
     assert done.stdout.splitlines()[-1].startswith(f"{outcome} in "), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("strict", ["", "1"])
+def test_child_process_fails_on_deprecations_only_in_strict_run(
+    strict: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTCOORD_TEST_STRICT", strict)
+    options = runpy.run_path(str(ROOT / "tests/support/strict_run.py"))["WARNING_OPTIONS"]
+    for category in ("DeprecationWarning", "PendingDeprecationWarning", "FutureWarning", "ResourceWarning"):
+        source = f"import warnings; warnings.warn('a library changed', {category})"
+        done = subprocess.run([sys.executable, *options, "-c", source], capture_output=True, text=True)
+        is_error = bool(strict) or category == "ResourceWarning"
+        assert (done.returncode, "Warning" in done.stderr) == (int(is_error), is_error), category
 
 
 def test_workflow_runs_every_stage() -> None:
