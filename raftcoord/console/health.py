@@ -19,6 +19,10 @@ _QUORUM_LOSS_TEXT: Final = (
     "every replica's data directory on one machine"
 )
 _RECOVER_COMMAND: Final = "raftcoord recover --data-dir DIR1 --data-dir DIR2 ..."
+_PERMANENT_LOSS_TEXT: Final = (
+    "Restart or reconnect the unreachable replicas to regain a quorum. Only if they are permanently lost, "
+    "keep them down and recover from the surviving data directories, which can lose recent writes"
+)
 _LOCAL_RESTART_HINT: Final = ". `raftcoord up` restarts it automatically; with a `LocalCluster`, call `heal`"
 _PERMISSIVE_TEXT: Final = "Authentication is permissive: clients without a token are admitted and recorded."
 _CONFIG_PATH: Final = "/etc/raftcoord.toml"  # the path that the manual uses
@@ -136,6 +140,18 @@ def _has_lost_quorum(summary: dict[str, Any]) -> bool:
     return False
 
 
+def _is_quorum_unreachable(summary: dict[str, Any]) -> bool:
+    """Return whether a surviving member has no leader, and too few voters are known to run to elect one."""
+    members = [row for row in summary["replicas"] if row["reachable"] and row["formed"]]
+    unreachable = [row for row in summary["replicas"] if not row["reachable"]]
+    running = sum(bool(row["runs"] or row["refused"]) for row in unreachable)
+    if summary["leader"] is not None or not members or running == len(unreachable):
+        return False
+    running += sum(row["standing"] == "voter" for row in members)
+    voters = max(sum(each["standing"] == "voter" for each in (row, *row["peers"])) for row in members)
+    return 2 * running <= voters
+
+
 def _leader_row(summary: dict[str, Any]) -> dict[str, Any]:
     """Return the leader's status, or {} if no leader responded."""
     leaders = (row for row in summary["replicas"] if row["reachable"] and row.get("role") == "leader")
@@ -248,6 +264,9 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
     yield from _unreachable_problems(summary, unreachable, commands)
     if _has_lost_quorum(summary):
         yield Problem(_QUORUM_LOSS_TEXT, True, _RECOVER_COMMAND)
+    elif _is_quorum_unreachable(summary) and _is_service_managed(summary):
+        # A network partition looks the same, and recovery would then cause a split brain: suggest only help.
+        yield Problem(_PERMANENT_LOSS_TEXT, False, "raftcoord recover --help")
     for row in rows:
         if row["reachable"]:
             yield from _replica_problems(row, replica_label(row, rows), commands)

@@ -87,6 +87,26 @@ def test_leader_that_only_peers_reach_is_unavailable(healthy: Statuses) -> None:
     assert verdict(leader, ObserveError("no response"), followers[1]).startswith("DEGRADED")
 
 
+def test_recover_is_mentioned_only_while_no_quorum_is_known_to_run(healthy: Statuses) -> None:
+    def advice(*statuses: Any) -> list[str]:
+        summary = summarize({f"h:{n}": each for n, each in enumerate(statuses, 1)})
+        return [str(each) for each in find_problems(summary, DEFAULT_FORMATTER) if "recover" in str(each)]
+
+    lost, denied = ObserveError("no response"), RequestRefused(Code.UNAUTHENTICATED, "unknown token")
+    leaderless = {"leader": None, "leader_address": None, "ready": False}
+    first, second = (
+        {**each, **leaderless, "peers": [{**peer, "connected": False} for peer in each["peers"]]}
+        for each in healthy[1:]
+    )
+    [pointer] = advice(first, lost, lost)
+    assert "Only if they are permanently lost" in pointer
+    assert pointer.endswith("raftcoord recover --help")
+    assert not advice(first, second, lost)  # an election is in progress
+    assert not advice(first, denied, lost)
+    assert not advice(healthy[0], lost, lost)
+    assert not advice(lost, lost, lost)  # the addresses may be wrong
+
+
 @pytest.mark.parametrize(
     ("leader_commit", "match", "commit", "applied", "lag"),
     [
