@@ -62,6 +62,20 @@ def test_cli_copy_from_undoes_rm(cli, cluster, client, tmp_path):
     assert records[-1]["offset"] == offset
 
 
+def test_cli_copy_from_fails_if_selection_cannot_be_copied(cli, cluster, client, tmp_path):
+    file = str(tmp_path / "store.backup")
+    Pub("feed/news", client).put("hello")
+    Latch(2, "feed/done", client).count_down()
+    Admin(cluster.address, secret=cluster.secret).backup(file)
+    copy = ("copy-from", file, "--prefix", "feed/")
+    for arguments in ((*copy, "--kind", "topic"), copy, ("copy-from", file, "feed/news", "--dry-run")):
+        done = cli(*arguments)
+        assert (done.code, done.out) == (1, "")
+        assert "only variables and queues can be copied" in done.err
+        assert "--jsonl" in done.err
+    assert "hello" in cli(*copy, "--kind", "topic", "--jsonl").out
+
+
 def test_cli_says_when_prefix_is_namespace(cluster, tmp_path, capsys):
     file = str(tmp_path / "store.backup")
     with closing(Client(cluster.address, namespace="billing", set_as_default=False)) as client:

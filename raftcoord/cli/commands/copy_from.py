@@ -70,11 +70,11 @@ def copy_from(
 ) -> None:
     """Copy variables and queues from a backup into the running cluster.
 
-    Use this to undo a `raftcoord rm`. Variables and queue options that are set in the cluster keep their
+    Use this after a wrong `raftcoord rm`. Variables and queue options that are set in the cluster keep their
     values. Items are appended to their queues, so jobs that finished after the backup run again.
 
     If the command is interrupted, run it again: it records its progress in one checkpoint variable per queue
-    for 30 days, and copies no item twice. Exits with 1 if nothing matches, or if a queue is full.
+    for 30 days, and copies no item twice. Exits with 1 if no variable or queue matches, or a queue is full.
     """
     selection = Selection(
         namespace or root_option("namespace") or namespace_from_environment(), checked_prefix(prefix), name
@@ -93,6 +93,12 @@ def copy_from(
         for line in _report_lines(_export(contents, selected), "exported", contents, verbose=verbose):
             echo_best_effort(line, sys.stderr)
         return
+    if not selected.keys() & {"variables", "queues"}:
+        found = ", ".join(count_text(len(keys), KINDS[tag]) for tag, keys in selected.items())
+        raise CommandError(
+            f"only variables and queues can be copied, but the selection has just {found}; export topics "
+            "with --jsonl, or restore the whole backup with `raftcoord restore`"
+        )
     total = sum(map(len, selected.values()))
     total += sum(contents.queue(key).length for key in selected.get("queues", ()))
     with connected_client() as client:

@@ -117,7 +117,7 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
     election values and other ephemeral variables under a --prefix. Exits with 1 if nothing matches, or if the
     object NAME was kept.
 
-    To undo a deletion, use `raftcoord copy-from`.
+    `raftcoord copy-from` restores deleted variables and queues from a backup, but no other objects.
     """
     if bool(name) == bool(prefix):
         raise click.UsageError("pass either a NAME or a non-empty --prefix")
