@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
+from public_surface import optional_module
 
 from raftcoord import protocol
 from raftcoord.protocol import extensions
@@ -15,6 +16,12 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 
 CONSTRAINTS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "values")
+RECORDS: Final = {  # the records on the wire and in the log that no operation contains
+    "raftcoord.protocol.requests": ("Request", "Command"),
+    "raftcoord.members.membership": ("Member", "RemovedMember", "Membership"),
+    "raftcoord.members.peer_hello": ("PeerHello",),
+    "raftcoord.peers.messages": ("AppendRequest", "AppendResponse"),
+}
 
 
 def operations() -> dict[int, Any]:
@@ -75,8 +82,30 @@ def describe_operation(operation: Any) -> Iterator[tuple[str, Any]]:
         yield f"{key} field {position}", describe_field(field)
 
 
+def describe_record(key: str, cls: Any) -> Iterator[tuple[str, Any]]:
+    """Describe a record. Only a map that ignores unknown fields may gain fields, and only optional fields."""
+    record = inspect.type_info(cls)
+    if record.array_like or record.forbid_unknown_fields:
+        yield key, describe_type(record)
+    else:
+        yield key, describe_layout(record)
+        yield f"{key} requires", " ".join(field.encode_name for field in record.fields if field.required)
+        yield from ((f"{key} field {field.encode_name}", describe_field(field)) for field in record.fields)
+
+
+def message_facts() -> Iterator[tuple[str, Any]]:
+    for path, names in RECORDS.items():
+        for name in names:
+            if cls := getattr(optional_module(path), name, None):
+                yield from describe_record(f"record {name}", cls)
+    for name, body in getattr(optional_module("raftcoord.peers.messages"), "_SCHEMAS", {}).items():
+        fields = (f"{key}: {kind.__name__}" if isinstance(kind, type) else key for key, kind in body.items())
+        yield f"peer message {name}", ", ".join(sorted(fields))
+
+
 def schema() -> dict[str, Any]:
     facts = dict(fact for operation in operations().values() for fact in describe_operation(operation))
+    facts.update(message_facts())
     for kind, extension in [*extensions.EXTENSIONS.items(), *getattr(extensions, "ZONED", {}).items()]:
         facts[f"value type {extension.code}"] = kind.__name__
         facts[f"value type {extension.code} since"] = getattr(extension, "since", 1)

@@ -8,7 +8,7 @@ import inspect
 import json
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +28,9 @@ MODULES: Final = {  # with their public names; None means `__all__`
     "raftcoord.dramatiq": None,
     "raftcoord.local.local_cluster": ["LocalCluster"],
 }
+# The documented methods of the `raftcoord_chaos` fixture and of its table.
+CHAOS_METHODS: Final = ("run", "cause")
+TABLE_METHODS: Final = ("get", "keys", "change", "__getitem__", "__setitem__", "__delitem__")
 PROTOCOL_METHOD: Final = re.compile(r"__(a?(enter|exit|iter|next)|await|call|len|getitem|contains)__")
 PLUGIN: Final = "raftcoord/testing/pytest_plugin.py"
 # Names that are read from files: kind, files and pattern. `make lint` keeps the generated pages current.
@@ -39,7 +42,21 @@ LISTED: Final = (
     ("pytest fixture", PLUGIN, r"^@pytest.fixture.*\ndef (raftcoord_\w+)"),
     ("pytest option", PLUGIN, r'"(--raftcoord-[\w-]+)"'),
     ("go", "clients/go/*.go", r"^(?:type|func)(?: \(\w+ \*?([A-Z]\w*)\S*\))? ([A-Z]\w*)"),
+    ("go", "clients/go/*.go", r"^(?:const|var) ([A-Z]\w*)"),
     ("typescript", "clients/typescript/src/index.ts", r"(\w+)(?=(?:,[\w\s,]*|\s*)\} from)"),
+)
+# These patterns rely on the layout that gofmt and Prettier produce.
+GO_GROUP: Final = re.compile(r"^(?:const|var) \($(.*?)^\)", re.MULTILINE | re.DOTALL)
+GO_STRUCT: Final = re.compile(r"^type ([A-Z]\w*)(?:\[.*\])? struct \{$((?s:.*?))^\}", re.MULTILINE)
+GO_MEMBER: Final = re.compile(r"^\t(\w+(?:, \w+)*)(?:[^=/\n]*= (\S+))?", re.MULTILINE)
+TYPESCRIPT_TYPE: Final = re.compile(
+    r"^(?:export )?(?:class|interface) (\w+)(?:<.*?>)?(?: extends (.*))? \{$((?s:.*?))^\}", re.MULTILINE
+)
+TYPESCRIPT_INTERNAL: Final = re.compile(r"@internal(?s:.*?)\*/\n.*")
+TYPESCRIPT_MEMBER: Final = re.compile(
+    r"^(?:  (?:(?:override|static|readonly|async|get) )*|    (?:public readonly|public|readonly) )"
+    r"\*?(?!constructor\b)(\w+|\[[\w.]+\])(?:\??[:(<]| =)",
+    re.MULTILINE,
 )
 
 Facts = Iterator[tuple[str, Any]]
@@ -155,8 +172,53 @@ def file_facts() -> Facts:
         yield f"entry point {group}", entries.get("raftcoord")
 
 
+def go_facts(source: str) -> Facts:
+    """Describe a file's grouped constants, with their values, and the fields of its exported structs."""
+    blocks = [("", body) for body in GO_GROUP.findall(source)]
+    blocks += [(f"{name} ", body) for name, body in GO_STRUCT.findall(source)]
+    for owner, body in blocks:
+        for names, value in GO_MEMBER.findall(body):
+            yield from (
+                (f"go {owner}{name}", value or True) for name in names.split(", ") if name[0].isupper()
+            )
+
+
+def typescript_facts(source: str, exported: Iterable[str]) -> Facts:
+    """Describe the public members of the exported classes and interfaces, including inherited members."""
+    types = {name: (bases, body) for name, bases, body in TYPESCRIPT_TYPE.findall(source)}
+
+    def members(name: str) -> Iterator[str]:
+        bases, body = types.get(name, ("", ""))
+        yield from TYPESCRIPT_MEMBER.findall(TYPESCRIPT_INTERNAL.sub("", body))
+        for base in re.findall(r"(?:^|, )(\w+)", bases):
+            yield from members(base)
+
+    for name in exported:
+        yield from ((f"typescript {name}.{member}", True) for member in members(name))
+
+
+def client_facts(listed: Iterable[str]) -> Facts:
+    for file in ROOT.glob("clients/go/*.go"):
+        if not file.stem.endswith("_test"):
+            yield from go_facts(file.read_text("utf-8"))
+    source = "".join(file.read_text("utf-8") for file in sorted(ROOT.glob("clients/typescript/src/*.ts")))
+    yield from typescript_facts(source, [key.split()[1] for key in listed if key.startswith("typescript ")])
+
+
+def chaos_facts() -> Facts:
+    """Describe the `raftcoord_chaos` fixture and its table, without their internal constructors."""
+    if module := optional_module("raftcoord.testing.chaos.run"):
+        for name in CHAOS_METHODS:
+            if method := getattr(module.Chaos, name, None):
+                yield from python_facts(f"raftcoord_chaos.{name}", method)
+        for name in TABLE_METHODS:
+            if hasattr(module.Table, name):
+                yield f"raftcoord_chaos.table.{name}", True
+
+
 def surface() -> dict[str, Any]:
-    facts = dict([*command_facts("command raftcoord", cli), *setting_facts(), *file_facts()])
+    facts = dict([*command_facts("command raftcoord", cli), *setting_facts(), *file_facts(), *chaos_facts()])
+    facts |= dict(client_facts(facts))
     for path, names in MODULES.items():
         if module := optional_module(path):
             for name in names or module.__all__:

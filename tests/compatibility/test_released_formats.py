@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 import pytest
-from frozen_schema import cluster_version, describe_type, schema
+from frozen_schema import cluster_version, describe_record, describe_type, schema
 from msgspec import Meta, inspect
 from release_records import breaks, read_facts, read_logs
 from stored_logs import THEMES, first_difference
@@ -65,6 +65,22 @@ def test_schema_notices_change_in_nested_record(fields):
     released = [("a", SMALL, 0), ("b", SMALL, 0)]
     assert not breaks(PREVIOUS, facts("Options", released), facts("Renamed", released))
     assert breaks(PREVIOUS, facts("Options", released), facts("Options", fields))
+
+
+@pytest.mark.parametrize(
+    ("options", "added", "is_break"),
+    [
+        pytest.param({}, ("b", int, 0), False, id="optional in open map"),
+        pytest.param({}, ("b", int), True, id="required in open map"),
+        pytest.param({"forbid_unknown_fields": True}, ("b", int, 0), True, id="closed map"),
+        pytest.param({"array_like": True}, ("b", int, 0), True, id="array"),
+    ],
+)
+def test_schema_allows_new_field_only_if_older_replicas_ignore_it(options, added, is_break):
+    def facts(*fields):
+        return dict(describe_record("record", msgspec.defstruct("Hello", fields, **options)))
+
+    assert bool(breaks(PREVIOUS, facts(("a", int)), facts(("a", int), added))) == is_break
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import click
 import msgspec
 import pytest
-from public_surface import LISTED, ROOT, command_facts, python_facts
+from public_surface import LISTED, ROOT, command_facts, go_facts, python_facts, typescript_facts
 from record_release import run_recorder
 from release_records import ACCEPTED, breaks, read_facts
 
@@ -68,3 +68,49 @@ def test_surface_tells_cli_breaks_from_additions(option, is_break):
         return dict(command_facts("cli", click.Group(commands=[click.Command("set", params=[option])])))
 
     assert bool(breaks("0.1.0", facts(click.Option(["--ttl"])), facts(option))) == is_break
+
+
+GO = """
+const (
+\tErrHeld Code = "held"
+\terrWaiting Code = "waiting"
+)
+type Item[T any] struct {
+\tValue T
+\tlease string
+}
+"""
+TYPESCRIPT = """
+class Base {
+  get signal(): AbortSignal {}
+}
+export class Queue<T> extends Base {
+  /** @internal */
+  isSettled = false;
+  constructor(
+    private readonly transport: Transport,
+    readonly name: string,
+  ) {}
+  async put(value: T): Promise<void> {}
+  async *watch(): AsyncGenerator<T> {}
+  #write(): void {}
+}
+"""
+
+
+@pytest.mark.parametrize("name", ["ErrHeld", '"held"', "Value", "signal", "name", "put", "watch"])
+def test_surface_notices_renamed_client_member(name):
+    assert renaming_breaks_clients(name)
+
+
+@pytest.mark.parametrize("name", ["errWaiting", "lease", "Base", "isSettled", "transport", "write"])
+def test_surface_ignores_renamed_client_internals(name):
+    assert not renaming_breaks_clients(name)
+
+
+def renaming_breaks_clients(name):
+    def facts(go, typescript):
+        return dict([*go_facts(go), *typescript_facts(typescript, ["Queue"])])
+
+    renamed = (source.replace(name, f"{name}2") for source in (GO, TYPESCRIPT))
+    return breaks("0.5.0", facts(GO, TYPESCRIPT), facts(*renamed))
