@@ -318,15 +318,22 @@ class Admin:
     def tokens(self, timeout: float = TIMEOUT_S) -> list[dict[str, Any]]:
         """Return each token's name, permissions, number of sessions and load.
 
-        The load is summed over the reachable replicas. `requests` and `busy_s` count from each replica's
-        start. `requests_per_s` and `busy_share` (busy seconds per second) are averages over about 5 s. All
-        four are None if the replicas run a release before 0.6.0.
+        The load is summed over the replicas that respond within `timeout`. `requests` and `busy_s` count from
+        each replica's start. `requests_per_s` and `busy_share` (busy seconds per second) are averages over
+        about 5 s. All four are None if no replica responds in time, or if they run a release before 0.6.0.
         """
-        return with_usage(self.ask_leader("token_list", timeout=timeout), self._usage())
+        deadline = time.monotonic() + timeout
+        tokens = self.ask_leader("token_list", timeout=timeout)
+        return with_usage(tokens, self._usage(deadline - time.monotonic()))
 
-    def _usage(self) -> UsageReport | None:
+    def _usage(self, timeout_s: float = TIMEOUT_S) -> UsageReport | None:
         """Return the load and the largest prefixes that the caller may see; None if no replica tells."""
-        return fetch_usage(successful_statuses(self.statuses()), self._discovery.token.find())
+        if timeout_s <= 0:
+            return None
+        deadline = time.monotonic() + timeout_s
+        # A silent replica must leave time to ask the others.
+        statuses = successful_statuses(self._discovery.statuses(total_s=timeout_s / 2))
+        return fetch_usage(statuses, self._discovery.token.find(), deadline)
 
     def add_token(
         self,

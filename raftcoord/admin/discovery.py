@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -71,6 +72,7 @@ class Discovery:
         self,
         timeout_s: float = STATUS_TIMEOUT_S,
         is_enough: Callable[[Mapping[str, Status]], object] = lambda found: False,
+        total_s: float = math.inf,
     ) -> dict[str, StatusResult]:
         """Return each replica's status or error, by address.
 
@@ -81,23 +83,30 @@ class Discovery:
             timeout_s: the timeout for each round trip.
             is_enough: returns true if the statuses so far suffice. Otherwise the members that they list are
                 queried too.
+            total_s: the time for all rounds of queries together.
         """
+        deadline = time.monotonic() + total_s
         scan = _StatusScan(self.token.find())
-        scan.query(self.addresses, timeout_s)
+        scan.query(self.addresses, min(timeout_s, total_s))
         can_retry_slow = True
         for _ in range(_ROUNDS_MAX):
-            if is_enough(successful_statuses(results := scan.by_address())):
+            results, left_s = scan.by_address(), deadline - time.monotonic()
+            if left_s <= 0 or is_enough(successful_statuses(results)):
                 return results
             named = {
                 each: cluster for each, cluster in scan.absent_members().items() if each not in scan.endpoints
             }
             if named:
-                scan.query([*named], timeout_s, named)
-            elif can_retry_slow and scan.retry_slow(HELLO_TIMEOUT_S):
+                scan.query([*named], min(timeout_s, left_s), named)
+            elif can_retry_slow and scan.retry_slow(min(HELLO_TIMEOUT_S, left_s)):
                 can_retry_slow = False
             else:
                 break
-        return add_balanced_replicas(scan.by_address(), self.addresses, timeout_s, self.token.find())
+        if (left_s := deadline - time.monotonic()) <= 0:
+            return scan.by_address()
+        return add_balanced_replicas(
+            scan.by_address(), self.addresses, min(timeout_s, left_s), self.token.find()
+        )
 
     def ask_each(
         self, request: str, timeout_s: float = TIMEOUT_S, *, skips_silent: bool = False

@@ -6,6 +6,7 @@ Invariants:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -21,14 +22,25 @@ from raftcoord.runtime.threads import map_in_threads
 _FIGURES = ("requests", "busy_s", "requests_per_s", "busy_share")
 
 
-def fetch_usage(statuses: Mapping[str, Status], credential: Credential | None) -> UsageReport | None:
-    """Return the combined usage of the replicas with these statuses, or None if none of them reports it."""
+def fetch_usage(
+    statuses: Mapping[str, Status], credential: Credential | None, deadline: float
+) -> UsageReport | None:
+    """Return the combined usage of the replicas with these statuses, or None if none of them reports it.
+
+    Args:
+        deadline: when to stop waiting for a replica, as a value of `time.monotonic`.
+    """
+
+    def left_s() -> float:
+        if (remaining_s := deadline - time.monotonic()) <= 0:
+            raise ObserveError("timed out")
+        return min(HELLO_TIMEOUT_S, remaining_s)
 
     def ask(address: str) -> UsageReport | None:
         name = statuses[address]["name"]
         try:
-            with connect_to_replica(address, name, HELLO_TIMEOUT_S, credential) as connection:
-                return msgspec.convert(connection.ask("usage", timeout_s=HELLO_TIMEOUT_S), UsageReport)
+            with connect_to_replica(address, name, left_s(), credential) as connection:
+                return msgspec.convert(connection.ask("usage", timeout_s=left_s()), UsageReport)
         except (ObserveError, msgspec.ValidationError):
             return None
 

@@ -74,10 +74,10 @@ def add(name: str, read: list[str], write: list[str], admin: bool) -> None:
 @operator_options
 def list_(as_json: bool) -> None:
     """List token names and permissions, without their secrets."""
-    tokens = _admin().tokens()
     if as_json:
-        echo(json_text(tokens))
+        echo(json_text(_admin().tokens()))
     else:
+        tokens = _admin().ask_leader("token_list")  # without the load, which every replica must report
         table_console().print(make_table(_COLUMNS, map(_cells, tokens)))
 
 

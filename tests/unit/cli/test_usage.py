@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from server_harness import leader_and_followers, serving, serving_three
 
 from raftcoord import Admin, aio
+from raftcoord.admin import observer
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.admin.summary import summarize
 from raftcoord.cli.commands.top import _render
@@ -62,6 +64,26 @@ async def test_token_load_includes_followers_and_tolerates_older_replicas(tmp_pa
         for server in (leader, other):
             del server.frontend._control._requests["usage"]
         assert await figures("busy_share") == {"billing": None, "crawler": None}
+
+
+async def test_token_list_gives_silent_replica_no_more_than_its_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts: list[float] = []
+    connect = observer.ReplicaConnection.__init__
+
+    def record(self: ReplicaConnection, address: str, timeout_s: float, *arguments: Any) -> None:
+        timeouts.append(timeout_s)
+        connect(self, address, timeout_s, *arguments)
+
+    async with serving(tmp_path, secret=SECRET) as server:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            admin = Admin([server.config.listen, f"127.0.0.1:{silent.getsockname()[1]}"], secret=SECRET)
+            monkeypatch.setattr(admin, "ask_leader", lambda *_, timeout: [{"name": "worker"}])
+            monkeypatch.setattr(observer.ReplicaConnection, "__init__", record)
+            rows = await asyncio.to_thread(admin.tokens, 0.8)
+    assert [row["name"] for row in rows] == ["worker"]
+    assert 0 < max(timeouts) <= 0.8
 
 
 async def test_token_sees_only_its_own_load_and_prefixes(tmp_path: Path) -> None:
