@@ -240,7 +240,7 @@ def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
         (
             ("queue", "no-such-command"),
             2,
-            "Commands of `raftcoord queue`: claim, clear, configure, get, items,",
+            "Commands of `raftcoord queue`: cancel, claim, clear, configure, get,",
         ),
         (("get", "x"), 2, "Did you mean `raftcoord queue get` or `raftcoord variable get`?"),
         (("variable", "list"), 2, "Did you mean `raftcoord ls`? Commands of `raftcoord variable`: "),

@@ -20,6 +20,7 @@ from raftcoord import (
     Claim,
     Client,
     InconsistentOptions,
+    LockLost,
     OutcomeUnknown,
     Queue,
     QueueClosed,
@@ -27,7 +28,16 @@ from raftcoord import (
     RaftcoordError,
     UnsupportedVersion,
 )
+from raftcoord.cli.claim_watch import ClaimWatch
+from raftcoord.cli.commands.queue_control import cancel, pause, reschedule, resume, take_back
 from raftcoord.cli.commands.queue_get import print_all_items, print_items
+from raftcoord.cli.commands.queue_status import (
+    QUEUES_SCANNED_MAX,
+    list_claims,
+    print_status_hint,
+    status,
+    suggest,
+)
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.guarded_command import (
     EXIT_CODES,
@@ -44,13 +54,11 @@ from raftcoord.cli.options import (
     combine_options,
     connected_client,
     python_spellings,
-    root_option,
     wait_options,
 )
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import format_value, parse_value
-from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import failure_origin, item_notes, item_row
 from raftcoord.console.texts import count_text, json_text, name_text
 from raftcoord.objects.queue.failure_handle import Described, bounded_reason
@@ -61,7 +69,6 @@ from raftcoord.protocol.sanitize import escape_controls
 
 # Linux limits an environment variable, including its name, to 128 KiB. A larger one makes exec fail.
 _ITEM_VARIABLE_BYTES_MAX: Final = 100_000
-_QUEUES_SCANNED_MAX: Final = 20_000  # to find the queues that use a dead-letter queue
 _PROGRESS_S: Final = 1.0
 
 _maxsize_option: Final = click.option(
@@ -69,7 +76,12 @@ _maxsize_option: Final = click.option(
     type=click.IntRange(min=0),
     help="Queue capacity; 0 means unbounded.  [default: current setting]",
 )
-
+_time_limit_option: Final = click.option(
+    "--time-limit",
+    type=Duration(),
+    help="How long any claim of this queue may last before its delivery fails; 0 means unlimited.  "
+    "[default: current setting]",
+)
 
 _retry_options: Final = combine_options(  # the queue's policy for failed deliveries
     click.option(
@@ -91,8 +103,13 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
 
 
 @click.group(
+    commands=[status, take_back, cancel, reschedule, pause, resume],
     no_args_is_help=False,
     epilog="""\b
+To see why a queue is stuck, and what to do:
+  raftcoord queue status jobs
+
+\b
 To see why items failed, and to retry them:
   raftcoord queue items jobs --dead-letters
   raftcoord queue requeue jobs""",
@@ -121,6 +138,7 @@ Examples:
 @click.argument("values", nargs=-1)
 @stdin_options
 @_maxsize_option
+@_time_limit_option
 @click.option("--delay", type=Duration(), help="Make the items available only after this delay.")
 @click.option("--key", help="Deduplication key: skip the put if an item with this key is already waiting.")
 @click.option(
@@ -153,6 +171,7 @@ def put(
     stdin: bool,
     encoding: str | None,
     maxsize: int | None,
+    time_limit: float | None,
     delay: float | None,
     key: str | None,
     once_for: float | None,
@@ -184,7 +203,7 @@ def put(
     labels = ItemsOptions(delay=delay, priority=priority, headers=texts, ttl=ttl)
     items = [parse_value(value, raw=raw) for value in values]
     with connected_client() as client:
-        target = Queue(name, maxsize=maxsize, client=client)
+        target = Queue(name, maxsize=maxsize, client=client, time_limit=time_limit)
         timeout_s = None if wait else timeout
         if stdin:
             put = functools.partial(target.put_many, timeout=timeout_s, **labels)
@@ -225,12 +244,14 @@ def get(name: str, count: int | None, drain: bool, raw: bool, timeout: float, wa
 Examples:
   raftcoord queue claim jobs -- ./work.sh
   raftcoord queue claim jobs --max-deliveries 5 --dead-letters failed-jobs -- ./work.sh
+  while true; do raftcoord queue claim jobs --time-limit 10m -- ./work.sh; done
   raftcoord queue claim jobs --timeout 0 -- sh -c 'echo "$RAFTCOORD_QUEUE_ITEM"'
 
 {EXIT_CODES}""",
 )
 @click.argument("name")
 @_retry_options
+@_time_limit_option
 @click.option("--raw", is_flag=True, help="Pass strings to the command without quotes, and bytes unchanged.")
 @hold_options
 @address_option
@@ -240,22 +261,25 @@ def claim(
     retry_delay: float | None,
     max_deliveries: int | None,
     dead_letters: str | None,
+    time_limit: float | None,
     raw: bool,
     **options: Unpack[HoldOptions],
 ) -> int:
     """Claim the next item and run a command to process it.
 
     Exits with the command's status. If that is 0, the item is acknowledged. Otherwise it returns to the head
-    of the queue after --retry-delay. If this process crashes, the item is redelivered after --ttl. If the
-    claim is lost, the command receives SIGTERM, then SIGKILL after --kill-after. Delivery is at-least-once,
-    so the command should be idempotent.
+    of the queue after --retry-delay. If this process crashes, the item is redelivered after --ttl. Delivery
+    is at-least-once, so the command should be idempotent.
+
+    If the claim is lost, exceeds the queue's --time-limit or is taken back, the command receives SIGTERM,
+    then SIGKILL after --kill-after, and the exit code is 125.
 
     A failed item remembers the exit code and the end of the command's standard error, which `raftcoord queue
     items` shows. After 2>&1, that includes standard output. Nothing is captured from a terminal, or with
     RAFTCOORD_RECORD_FAILURES=0.
 
-    --retry-delay, --max-deliveries and --dead-letters are stored with the queue. The first client to pass one
-    sets it; change it with `raftcoord queue configure`.
+    --retry-delay, --max-deliveries, --dead-letters and --time-limit are stored with the queue. The first
+    client to pass one sets it; change it with `raftcoord queue configure`.
 
     The command reads the item from standard input, or from RAFTCOORD_QUEUE_ITEM if it is at most 100,000
     bytes. Also set are RAFTCOORD_QUEUE_NAME, RAFTCOORD_QUEUE_DELIVERIES (the delivery count, starting at 1),
@@ -269,9 +293,10 @@ def claim(
             retry_delay=retry_delay,
             deliveries_max=max_deliveries,
             dead_letter=dead_letters,
+            time_limit=time_limit,
         )
         try:
-            return _make_claim_grant(source.claim(timeout, on_lost=on_lost), raw)
+            return _make_claim_grant(source.claim(timeout, on_lost=on_lost), on_lost, raw)
         except (CallTimeout, InconsistentOptions, QueueClosed) as error:
             raise CommandError(str(error), Exit.LOCK_TIMEOUT) from None
 
@@ -279,7 +304,7 @@ def claim(
     return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_QUEUE", **options)
 
 
-def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
+def _make_claim_grant(claimed: Claim, on_lost: Callable[[], object], raw: bool) -> Grant:
     item = format_value(claimed.value, raw=raw)
     content, line_end = (item, b"") if isinstance(item, bytes) else (item.encode(), b"\n")
     environment: dict[str, str | bytes] = {
@@ -292,13 +317,23 @@ def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
         environment["ITEM"] = content
 
     stderr_tail = bytearray() if claimed.client.aio._records_failures else None
+    watch = ClaimWatch(claimed, on_lost)
 
-    def release(status: int) -> None:
+    def release(code: int) -> None:
+        watch.stop()
         try:
-            if status == 0:
+            if code == 0:
                 claimed.ack()
             else:
-                claimed.nack(reason=_command_failure(status, stderr_tail or b""))
+                claimed.nack(reason=_command_failure(code, stderr_tail or b""))
+        except LockLost:
+            if not watch.was_revoked():
+                raise
+            raise CommandError(
+                f"the claim on an item of queue {claimed.name!r} exceeded the queue's time limit or was "
+                "taken back, so the delivery counts as failed",
+                Exit.LOCK_LOST,
+            ) from None
         except (OutcomeUnknown, QueueClosed) as error:
             # Do not exit with the command's status: 0 would imply that the item was acknowledged.
             raise CommandError(str(error), Exit.LOCK_LOST) from None
@@ -306,10 +341,10 @@ def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
     return Grant(environment, release, content + line_end, stderr_tail)
 
 
-def _command_failure(status: int, stderr_tail: bytes | bytearray) -> Described:
+def _command_failure(code: int, stderr_tail: bytes | bytearray) -> Described:
     """Describe a failed command. Its last line of standard error usually names the cause."""
     lines = stderr_tail.decode(errors="replace").strip().splitlines()
-    return Described(bounded_reason(": ".join([f"exit code {status}", *lines[-1:]]), "\n".join(lines)))
+    return Described(bounded_reason(": ".join([f"exit code {code}", *lines[-1:]]), "\n".join(lines)))
 
 
 @queue.command(
@@ -318,6 +353,7 @@ def _command_failure(status: int, stderr_tail: bytes | bytearray) -> Described:
 @click.argument("name")
 @_maxsize_option
 @_retry_options
+@_time_limit_option
 @click.option(
     "--unused-ttl",
     type=Duration(),
@@ -330,13 +366,15 @@ def configure(
     retry_delay: float | None,
     max_deliveries: int | None,
     dead_letters: str | None,
+    time_limit: float | None,
     unused_ttl: float | None,
 ) -> None:
     """Change a queue's options for all clients.
 
-    Options that you omit keep their current values.
+    Options that you omit keep their current values. A new --time-limit applies only to later claims.
     """
-    if all(option is None for option in (maxsize, retry_delay, max_deliveries, dead_letters, unused_ttl)):
+    options = maxsize, retry_delay, max_deliveries, dead_letters, time_limit, unused_ttl
+    if all(option is None for option in options):
         raise click.UsageError("pass at least one option")
     with connected_client() as client:
         Queue(name, client=client).configure(
@@ -345,6 +383,7 @@ def configure(
             deliveries_max=max_deliveries,
             dead_letter=dead_letters,
             unused_ttl=unused_ttl,
+            time_limit=time_limit,
         )
 
 
@@ -353,6 +392,7 @@ def configure(
     epilog="""\b
 Examples:
   raftcoord queue items jobs --limit 10
+  raftcoord queue items jobs --claimed
   raftcoord queue items jobs --dead-letters --details
   raftcoord queue items jobs --json | jq .value""",
 )
@@ -360,27 +400,54 @@ Examples:
 @click.option("--limit", type=click.IntRange(min=1), help="Maximum number of items to list.")
 @click.option("--dead-letters", is_flag=True, help="List the queue's dead letters instead.")
 @click.option("--delayed", is_flag=True, help="List only delayed items.")
+@click.option("--claimed", is_flag=True, help="List the items that workers are processing instead.")
+@click.option(
+    "--ids", is_flag=True, help="Include each item's id, for `queue cancel` and `queue reschedule`."
+)
 @click.option("--details", is_flag=True, help="Print each failure, with its traceback or standard error.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
 def items(
-    name: str, limit: int | None, dead_letters: bool, delayed: bool, details: bool, as_json: bool
+    name: str,
+    limit: int | None,
+    dead_letters: bool,
+    delayed: bool,
+    claimed: bool,
+    ids: bool,
+    details: bool,
+    as_json: bool,
 ) -> None:
-    """List waiting items or dead letters, and why they failed.
+    """List waiting, claimed or dead items, and why they failed.
 
-    Items are listed in delivery order, with delayed items last, and are not removed. Claimed items are not
-    listed. Failures are shown on a terminal, and with --details or --json.
+    Items are listed in delivery order, with delayed items last, and are not removed. Failures are shown on a
+    terminal, and with --details or --json.
+
+    Claimed items are listed only with --claimed, oldest claim first. Each has its fencing token (for
+    `raftcoord queue take-back`), worker, age, time left and delivery count. A worker's default name is
+    program@host:pid.
     """
+    if claimed and (dead_letters or delayed or ids):
+        raise click.UsageError("--claimed cannot be combined with --dead-letters, --delayed or --ids")
     with connected_client() as client:
+        if claimed:
+            list_claims(client, name, limit, details=details, as_json=as_json)
+            return
         source = _dead_letters_of(client, name) if dead_letters else Queue(name, client=client)
         has_failures = False
         for item in islice(source.items(delayed=delayed), limit):
-            echo(json_text(item_row(item)) if as_json else _item_text(item, details=details))
+            if ids and item.id is None:
+                raise CommandError("item ids need cluster version 6; run `raftcoord upgrade`")
+            if as_json:
+                echo(json_text(item_row(item) | ({"id": item.id} if ids else {})))
+            else:
+                echo((f"{item.id}  " if ids else "") + _item_text(item, details=details))
             has_failures |= item.last_failure is not None
         if not as_json:
             sys.stdout.flush()  # the hint comes last, even if both streams go to one file
             with contextlib.suppress(RaftcoordError, ValueError):  # the token may not read the other queues
                 _print_dead_letter_hint(client, name, are_listed=dead_letters, has_failures=has_failures)
+            with contextlib.suppress(RaftcoordError):  # the cluster version may be too old
+                print_status_hint(client, name)
 
 
 def _item_text(item: QueueItem, *, details: bool) -> str:
@@ -396,27 +463,20 @@ def _print_dead_letter_hint(client: Client, name: str, *, are_listed: bool, has_
     dead = Queue(name, client=client).dead_letters()
     count, hint = 0 if dead is None else dead.qsize(), ""
     if count and are_listed:
-        hint = f"{count_text(count, 'dead letter')}. To requeue: {_suggest('requeue', name)}"
+        hint = f"{count_text(count, 'dead letter')}. To requeue: {suggest('requeue', name)}"
     elif count:
-        listing = _suggest("items", name, "--dead-letters", *(() if sys.stdout.isatty() else ("--details",)))
+        listing = suggest("items", name, "--dead-letters", *(() if sys.stdout.isatty() else ("--details",)))
         hint = f"Queue {name!r} also has {count_text(count, 'dead letter')}. To see why: {listing}"
     elif dead is None and has_failures and (sources := _queues_using(client, name)):
-        hint = f"These are dead letters. To requeue: {_suggest('requeue', sources[0])}"
+        hint = f"These are dead letters. To requeue: {suggest('requeue', sources[0])}"
     if hint:
         echo_best_effort(hint, sys.stderr)
-
-
-def _suggest(*words: str) -> str:
-    """Return a `raftcoord queue` command line for the same cluster and namespace."""
-    namespace = root_option("namespace")
-    options = ("--namespace", namespace) if namespace else ()
-    return CommandFormatter(root_option("address") or "")(*options, "queue", *words)
 
 
 def _queues_using(client: Client, dead_letters: object) -> list[str]:
     """Return the names of the queues with this dead-letter queue; none if the token may not list queues."""
     with contextlib.suppress(AccessDenied, UnsupportedVersion):
-        found = islice(client.names(kind="queue"), _QUEUES_SCANNED_MAX)
+        found = islice(client.names(kind="queue"), QUEUES_SCANNED_MAX)
         return [name_text(info.name) for info in found if info.dead_letters == dead_letters]
     return []
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
 
 import click
 from rich.console import Console, Group, RenderableType
@@ -12,16 +14,18 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from raftcoord import ObjectInfo, RaftcoordError
 from raftcoord.cli.exits import Exit
 from raftcoord.cli.operator import open_viewer, operator_options
 from raftcoord.cli.options import Duration
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
+from raftcoord.client.stale_reads import stale_read
 from raftcoord.console.health import verdict_line
 from raftcoord.console.overview import Overview, fetch_overview
 from raftcoord.console.rows import clients_text, held_for_text, waits_text
 from raftcoord.console.schedules import COLUMNS as SCHEDULE_COLUMNS
-from raftcoord.console.texts import json_text, name_text
+from raftcoord.console.texts import json_text, jsonable, name_text
 from raftcoord.console.usage import (
     PREFIX_COLUMNS,
     ROWS_MAX,
@@ -32,8 +36,10 @@ from raftcoord.console.usage import (
     usage_json,
 )
 from raftcoord.console.viewer import Viewer
+from raftcoord.objects.queue.operations import QueueSummary, Summarize
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.usage import UsageReport
+from raftcoord.protocol.values import Name
 
 _COLUMNS: Final = ("object", "kind", "length", "held by", "for", "waiting", "waiters")
 _INTERVAL_S_MIN: Final = 0.5
@@ -42,6 +48,14 @@ _LINES_BETWEEN: Final = 2  # a blank line and the header of a further table
 _SCHEDULES_MIN: Final = 3  # rows shown even on a full screen
 _LOAD_COLUMNS: Final = ("busy", "requests/s")
 _LINES_PER_USAGE_ROW: Final = 9  # leaves about half of the screen to the other tables
+_QUEUES_CHECKED_MAX: Final = 200  # each takes a read
+
+
+class _Stopped(NamedTuple):
+    """A queue that delivers nothing: its state, "stalled" or "paused", and the command that explains it."""
+
+    state: str
+    command: str
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord top\n  raftcoord top --json | jq .problems")
@@ -55,43 +69,92 @@ def top(every: float, as_json: bool) -> int:
     seconds, summed over the replicas. Idle clients are omitted. The largest prefixes follow, with their
     quotas.
 
-    Contended objects come first, ordered by the longest wait. Variables and events are omitted, and schedules
-    are listed in a second table. Works without a leader.
+    Stalled and paused queues come first; up to 200 queues are checked. Contended objects follow, ordered by
+    the longest wait. Variables and events are omitted, and schedules are listed in a second table. Works
+    without a leader.
 
     Press Ctrl-C to exit. If standard output is not a terminal, the view is printed once.
     """
     with open_viewer() as (client, viewer):
-        overview, usage = client.run(_fetch(viewer))
+        overview, usage, stopped = client.run(_fetch(viewer))
         if as_json:
-            echo(json_text(overview.as_json() | {"usage": None if usage is None else usage_json(usage)}))
+            queues = [{"name": jsonable(name), "state": each.state} for name, each in stopped.items()]
+            extra = {"usage": None if usage is None else usage_json(usage), "stopped_queues": queues}
+            echo(json_text(overview.as_json() | extra))
             return Exit.OK if overview.summary["reachable"] else Exit.UNREACHABLE
         console = Console(highlight=False, markup=False, emoji=False)
         if not console.is_terminal:
-            table_console().print(_render(overview, usage, rows_max=None))
+            table_console().print(_render(overview, usage, stopped, rows_max=None))
             return Exit.OK if overview.summary["reachable"] else Exit.UNREACHABLE
         try:
             with Live(
-                _render_to_fit(overview, usage, console), console=console, screen=True, auto_refresh=False
+                _render_to_fit(overview, usage, stopped, console),
+                console=console,
+                screen=True,
+                auto_refresh=False,
             ) as live:
                 while True:
                     time.sleep(max(every, _INTERVAL_S_MIN))
-                    overview, usage = client.run(_fetch(viewer))
-                    live.update(_render_to_fit(overview, usage, console), refresh=True)
+                    live.update(_render_to_fit(*client.run(_fetch(viewer)), console), refresh=True)
         except KeyboardInterrupt:
             return Exit.OK
 
 
-async def _fetch(viewer: Viewer) -> tuple[Overview, UsageReport | None]:
-    return await asyncio.gather(fetch_overview(viewer), viewer.usage())
+async def _fetch(viewer: Viewer) -> tuple[Overview, UsageReport | None, dict[Name, _Stopped]]:
+    overview, usage = await asyncio.gather(fetch_overview(viewer), viewer.usage())
+    queues = [info for info in overview.objects if info.kind == "queue"]
+    queues = sorted(queues, key=lambda info: (not info.holders, -(info.length or 0)))[:_QUEUES_CHECKED_MAX]
+    states = await asyncio.gather(*(_stopped_state(viewer, info.name) for info in queues))
+    stopped = {info.name: state for info, state in zip(queues, states, strict=True) if state}
+    objects = sorted(overview.objects, key=lambda info: info.kind != "queue" or info.name not in stopped)
+    return replace(overview, objects=objects), usage, stopped
 
 
-def _render_to_fit(overview: Overview, usage: UsageReport | None, console: Console) -> RenderableType:
-    return _render(
-        overview, usage, rows_max=max(1, console.height - _RESERVED_LINES - len(overview.problems))
+async def _stopped_state(viewer: Viewer, name: Name) -> _Stopped | None:
+    """Return None for a queue that is running, or if the cluster cannot tell."""
+    operation = Summarize(viewer.client.key_of(name))
+    try:
+        code, payload, _ = await stale_read(viewer.client, operation, viewer._deadline("a queue"))
+    except RaftcoordError:  # the overview reports an unreachable cluster
+        return None
+    if code or not ((summary := QueueSummary._make(payload)).is_stalled or summary.is_paused):
+        return None
+    scope = ("--namespace", viewer.client.namespace) if viewer.client.namespace else ()
+    command = viewer.commands(*scope, "queue", "status", name) if isinstance(name, str) else ""
+    return _Stopped("stalled" if summary.is_stalled else "paused", command)
+
+
+def _stopped_notice(stopped: Mapping[Name, _Stopped]) -> list[Text]:
+    """Return a line about the first stopped queue, preferring a stalled queue, or nothing."""
+    if not stopped:
+        return []
+    name, first = min(stopped.items(), key=lambda pair: pair[1].state != "stalled")
+    others = f" ({len(stopped) - 1:,} more stalled or paused)" if len(stopped) > 1 else ""
+    advice = first.command and f" For details: {first.command}"
+    line = escape_controls(f"Queue {name_text(name)} is {first.state}{others}.{advice}")
+    return [Text(line, style="bold red" if first.state == "stalled" else "yellow")]
+
+
+def _kind_text(info: ObjectInfo, stopped: Mapping[Name, _Stopped]) -> str:
+    return (
+        f"queue ({stopped[info.name].state})" if info.kind == "queue" and info.name in stopped else info.kind
     )
 
 
-def _render(overview: Overview, usage: UsageReport | None, *, rows_max: int | None) -> RenderableType:
+def _render_to_fit(
+    overview: Overview, usage: UsageReport | None, stopped: Mapping[Name, _Stopped], console: Console
+) -> RenderableType:
+    rows_max = console.height - _RESERVED_LINES - len(overview.problems) - bool(stopped)
+    return _render(overview, usage, stopped, rows_max=max(1, rows_max))
+
+
+def _render(
+    overview: Overview,
+    usage: UsageReport | None,
+    stopped: Mapping[Name, _Stopped] = {},
+    *,
+    rows_max: int | None,
+) -> RenderableType:
     """Render the view. Strings are wrapped in `Text`, so that Rich does not parse them as markup."""
     usage_tables = _usage_tables(usage or UsageReport(), rows_max)
     if rows_max is not None:
@@ -103,7 +166,7 @@ def _render(overview: Overview, usage: UsageReport | None, *, rows_max: int | No
     for info in overview.objects[:rows_max]:
         cells: tuple[Any, ...] = (
             name_text(info.name),
-            info.kind,
+            _kind_text(info, stopped),
             "" if info.length is None else f"{info.length:,}",
             clients_text(info.holders),
             held_for_text(info),
@@ -120,6 +183,7 @@ def _render(overview: Overview, usage: UsageReport | None, *, rows_max: int | No
         Text(escape_controls(verdict_line(overview.summary, overview.problems)), style="bold"),
         Text(overview.headline),
         *problems,
+        *_stopped_notice(stopped),
         *(part for each in usage_tables for part in (Text(), each)),
         Text(),
         table if overview.objects else Text(overview.empty_message),

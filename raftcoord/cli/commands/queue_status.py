@@ -1,0 +1,236 @@
+"""`raftcoord queue status` and `items --claimed`: what a queue's workers are doing, and what to run next."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import re
+import sys
+import textwrap
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any, Final
+
+import click
+
+from raftcoord import AccessDenied, ClaimedItem, Client, Queue, QueueStatus, UnsupportedVersion
+from raftcoord.cli.exits import CommandError
+from raftcoord.cli.options import address_option, connected_client, root_option
+from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.console.commands import CommandFormatter
+from raftcoord.console.rows import failure_origin, item_row
+from raftcoord.console.texts import count_text, duration_text, json_text, name_text
+from raftcoord.objects.queue.listed_handle import decode_status
+from raftcoord.objects.queue.operations import QueueSummary, Summarize
+from raftcoord.objects.queue.options import OptionMap
+from raftcoord.protocol.sanitize import escape_controls
+
+QUEUES_SCANNED_MAX: Final = 20_000  # to find a similar name, or the queues that use a dead-letter queue
+_CLAIMS_SHOWN_MAX: Final = 5
+_ITEM_CHARS_MAX: Final = 80
+_CLAIM_COLUMNS: Final = ("fence", "worker", "age", "time left", "delivery", "item")
+_DEFAULT_NAME: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)")
+
+
+def suggest(*words: str) -> str:
+    """Return a `raftcoord queue` command line for the same cluster and namespace."""
+    namespace = root_option("namespace")
+    options = ("--namespace", namespace) if namespace else ()
+    return CommandFormatter(root_option("address") or "")(*options, "queue", *words)
+
+
+def missing_queue_text(client: Client, name: str) -> str:
+    """Say that a queue does not exist, and suggest a similar name if the token may list queues."""
+    names: list[str] = []
+    with contextlib.suppress(AccessDenied, UnsupportedVersion):
+        found = islice(client.names(kind="queue"), QUEUES_SCANNED_MAX)
+        names = [info.name for info in found if isinstance(info.name, str)]
+    similar = difflib.get_close_matches(name, names, n=1)
+    advice = f"Did you mean {similar[0]!r}?" if similar else "List queues with `raftcoord ls --kind queue`."
+    return f"queue {name!r} does not exist: it has no items, consumers or options. {advice}"
+
+
+def read_queue(client: Client, name: str) -> tuple[QueueStatus, OptionMap]:
+    """Return a queue's status and options. Raises CommandError if the queue does not exist."""
+    queue = Queue[Any](name, client=client)._aio
+    summary = QueueSummary._make(client.run(queue._call(Summarize(queue._key), None)))
+    if summary.options is None:
+        raise CommandError(missing_queue_text(client, name))
+    known = {key: value for key, value in summary.options.items() if key in OptionMap.__struct_fields__}
+    return decode_status(summary), OptionMap(**known)
+
+
+def worker_text(claim: ClaimedItem[Any]) -> str:
+    """Return the name of a claim's worker, or its session if it has no name."""
+    return escape_controls(claim.worker) or f"session {claim.session_id}"
+
+
+def short_item_text(claim: ClaimedItem[Any]) -> str:
+    """Return the start of a claimed item's value, as JSON."""
+    text = json_text(claim.item.plain)
+    return text if len(text) <= _ITEM_CHARS_MAX else f"{text[: _ITEM_CHARS_MAX - 1]}…"
+
+
+def _claim_row(claim: ClaimedItem[Any]) -> dict[str, Any]:
+    return item_row(claim.item) | {key: value for key, value in claim._asdict().items() if key != "item"}
+
+
+def _print_claims(claims: Sequence[ClaimedItem[Any]], *, is_short: bool) -> None:
+    rows = [
+        (
+            str(claim.fence),
+            worker_text(claim),
+            "unknown" if claim.age_s is None else duration_text(claim.age_s),
+            "unlimited" if claim.time_left_s is None else duration_text(claim.time_left_s),
+            str(claim.item.deliveries),
+        )
+        for claim in claims
+    ]
+    # Not a Rich table, which would truncate a long item, and pad the other items to its width.
+    widths = [max(map(len, column)) for column in zip(_CLAIM_COLUMNS[:-1], *rows, strict=True)]
+    items = (short_item_text(claim) if is_short else json_text(claim.item.plain) for claim in claims)
+    for cells, item in zip((_CLAIM_COLUMNS[:-1], *rows), (_CLAIM_COLUMNS[-1], *items), strict=True):
+        echo("  ".join([*map(str.ljust, cells, widths), item]))
+
+
+def list_claims(client: Client, name: str, limit: int | None, *, details: bool, as_json: bool) -> None:
+    """Implement `queue items --claimed`."""
+    queue = Queue[Any](name, client=client)
+    claims = queue.claimed(limit=limit)
+    if as_json:
+        for claim in claims:
+            echo(json_text(_claim_row(claim)))
+        return
+    if claims:
+        _print_claims(claims, is_short=False)
+        for claim in claims if details else ():
+            if (failure := claim.item.last_failure) is not None:
+                echo(f"\nThe item of claim {claim.fence} {failure_origin(failure)}: {failure}")
+                if failure.details:
+                    echo(textwrap.indent(failure.details, "    "))
+        hint = f"To end a claim and retry its item: {suggest('take-back', name, 'FENCE')}"
+    elif queue.status().exists:
+        hint = f"Queue {name!r} has no claimed items."
+    else:
+        hint = f"raftcoord: {missing_queue_text(client, name)}"
+    sys.stdout.flush()  # the hint comes last, even if both streams go to one file
+    echo_best_effort(hint, sys.stderr)
+
+
+def print_status_hint(client: Client, name: str) -> None:
+    """Say on stderr what a listing of the waiting items does not show."""
+    state = Queue[Any](name, client=client).status()
+    if state.is_paused or state.is_stalled:
+        word = "paused" if state.is_paused else "stalled"
+        echo_best_effort(f"Queue {name!r} is {word}. For details: {suggest('status', name)}", sys.stderr)
+    elif state.claimed and sys.stdout.isatty():
+        count, listing = count_text(state.claimed, "claimed item"), suggest("items", name, "--claimed")
+        echo_best_effort(f"Queue {name!r} also has {count}. To list: {listing}", sys.stderr)
+
+
+def _headline(state: QueueStatus) -> str:
+    if state.is_paused:
+        return "Paused: consumers receive no items. Puts and running claims continue."
+    if state.is_stalled:
+        return f"Stalled: workers have finished no item for {duration_text(state.unfinished_s or 0)}."
+    if state.claimed:
+        return "Active: workers are processing items."
+    if state.ready and not state.idle_consumers:
+        return "No consumers: items are ready, but no worker is reading the queue."
+    return "Idle: no item is being processed."
+
+
+def _facts(state: QueueStatus, options: OptionMap, dead: Queue[Any] | None) -> dict[str, str]:
+    def count_with_age(count: int, age_s: float | None) -> str:
+        return f"{count:,}" if age_s is None else f"{count:,} (oldest: {duration_text(age_s)})"
+
+    facts = {
+        "ready": count_with_age(state.ready, state.oldest_ready_s),
+        "delayed": f"{state.delayed:,}",
+        "claimed": count_with_age(state.claimed, state.oldest_claim_s),
+        "idle consumers": f"{state.idle_consumers:,}",
+        "time limit": "none" if state.time_limit_s is None else f"{state.time_limit_s:,.10g} s",
+        "max deliveries": str(options.deliveries_max or "unlimited"),
+    }
+    if dead is not None:
+        with contextlib.suppress(AccessDenied):
+            facts["dead letters"] = f"{dead.qsize():,} in {name_text(dead.name)}"
+    return facts
+
+
+def _next_steps(
+    name: str, state: QueueStatus, options: OptionMap, claims: Sequence[ClaimedItem[Any]]
+) -> dict[str, str]:
+    """Return the commands to run next, by purpose."""
+    steps = {}
+    if state.is_paused:
+        steps["Deliver items again"] = suggest("resume", name)
+    if state.claimed > len(claims):
+        steps["List all claimed items"] = suggest("items", name, "--claimed")
+    if claims and not state.is_paused:
+        take_back = ("take-back", name, str(claims[0].fence))
+        if options.is_last_delivery(claims[0].item.deliveries):
+            fate = "dead-letter" if options.dead_letters else "drop"
+            steps[f"If the oldest claim hangs, end it and {fate} its item"] = suggest(*take_back)
+        else:
+            steps["If the oldest claim hangs, end it and retry its item"] = suggest(*take_back)
+            steps["Or set its item aside for an hour"] = suggest(*take_back, "--delay", "1h")
+    if state.is_stalled and state.time_limit_s is None:
+        steps["End future claims that take too long"] = suggest("configure", name, "--time-limit", "10m")
+    if state.ready or state.delayed:
+        steps["List the waiting items"] = suggest("items", name, "--ids", "--details", "--limit", "20")
+    return steps
+
+
+@click.command(
+    "status",
+    epilog="""\b
+Examples:
+  raftcoord queue status jobs
+  raftcoord queue status jobs --json | jq .is_stalled""",
+)
+@click.argument("name")
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
+@address_option
+def status(name: str, as_json: bool) -> None:
+    """Show whether a queue is stalled or paused, and what to do.
+
+    Prints the item counts, the oldest claims with their workers, and the commands to run next. A worker's
+    default name is program@host:pid.
+
+    A queue is stalled if workers hold claims, but have acknowledged nothing for a minute while items are
+    ready, or for 15 minutes while none is. A longer --time-limit replaces these times.
+
+    Exits with 1 if the queue does not exist.
+    """
+    with connected_client() as client:
+        state, options = read_queue(client, name)
+        if as_json:
+            echo(json_text(state._asdict()))
+            return
+        queue, dead = Queue[Any](name, client=client), None
+        claims = queue.claimed(limit=_CLAIMS_SHOWN_MAX)
+        with contextlib.suppress(ValueError):  # it is outside the namespace
+            dead = queue.dead_letters()
+        facts = _facts(state, options, dead)
+    echo(f"{_headline(state)}\n")
+    for label, text in facts.items():
+        echo(f"{label:<16}{text}")
+    if claims:
+        echo("\nOldest claims:")
+        _print_claims(claims, is_short=True)
+    for purpose, command in _next_steps(name, state, options, claims).items():
+        if command:
+            echo(f"\n{purpose}:\n  {command}")
+    if state.is_stalled and claims:
+        echo(f"\n{restart_advice(claims[0])}")
+
+
+def restart_advice(claim: ClaimedItem[Any]) -> str:
+    """Say that ending a claim does not free its worker, and where the worker runs."""
+    default = _DEFAULT_NAME.fullmatch(worker_text(claim))
+    where = f"process {default['pid']} on host {default['host']}" if default else worker_text(claim)
+    return (
+        "Ending a claim stops a command run by `raftcoord queue claim`, but interrupts no other worker. "
+        f"If the worker stays hung, restart it: {where}."
+    )
