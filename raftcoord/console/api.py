@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import re
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from raftcoord import ClientInfo, ObjectInfo, QueueItem, aio
+from raftcoord import ClaimedItem, ClientInfo, ObjectInfo, QueueItem, aio
 from raftcoord.admin.admin import LastRefusal
+from raftcoord.client.handle import checked_count
 from raftcoord.console.health import is_denied, replica_label, replica_role, verdict_of
-from raftcoord.console.overview import Overview, fetch_overview
+from raftcoord.console.overview import Overview, fetch_overview, find_elections, is_election
 from raftcoord.console.queue_counts import count_items
 from raftcoord.console.rows import failure_origin, item_notes
 from raftcoord.console.schedules import ScheduleView, removal_command, time_text
@@ -35,9 +37,10 @@ from raftcoord.console.texts import (
 from raftcoord.console.usage import usage_tables
 from raftcoord.console.viewer import Cursor, Viewer
 from raftcoord.objects.client.names_handle import KINDS
-from raftcoord.objects.queue.operations import Clear
+from raftcoord.objects.queue.operations import Clear, QueueSummary
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
+from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.sanitize import escape_controls, escape_lines
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
@@ -49,10 +52,12 @@ ITEMS_MAX: Final = 20  # per page of queue items
 ITEM_CHARS_MAX: Final = 4000  # longer items are truncated
 QUEUE_ROWS_MAX: Final = 50  # each takes up to four reads
 QUEUES_SCANNED_MAX: Final = 20_000
+STALL_CHECKS_MAX: Final = 100  # queues with claims, beyond the deepest; each takes a read
 PREVIEW_BYTES_MAX: Final = 4096  # larger variables are listed without their value
 PREVIEW_CHARS_MAX: Final = 120
 ApiHandler: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
 _HELD_KINDS: Final = ("lock", "semaphore", "latch", "barrier", "limit")
+_DEFAULT_CLIENT_NAME: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)")
 
 
 class Api:
@@ -75,12 +80,18 @@ class Api:
             "find": self._find,
             "object": self._object,
             "items": self._items,
+            "claims": self._claims,
             "access": self._access,
         }
         self.write_handlers: Mapping[str, ApiHandler] = {
             "set": self._set,
             "put_back": self._requeue,
             "purge": self._purge,
+            "take_back": self._take_back,
+            "cancel": self._cancel,
+            "reschedule": self._reschedule,
+            "pause": self._pause,
+            "resume": self._resume,
         }
 
     async def _overview(self) -> dict[str, Any]:
@@ -106,7 +117,7 @@ class Api:
         }
 
     async def _queues(self, contains: str) -> dict[str, Any]:
-        """Return the deepest queues whose name contains this text. Dead letters count towards the depth."""
+        """Return the queues whose name contains this text: stalled first, then by depth with dead letters."""
         listing = await self._viewer.objects(kind="queue", rows_max=QUEUES_SCANNED_MAX)
         lengths = {info.name: info.length or 0 for info in listing.objects}
         dead = {info.dead_letters for info in listing.objects if info.dead_letters is not None}
@@ -121,9 +132,14 @@ class Api:
         found = sorted(
             (info for info in listing.objects if wanted in name_text(info.name).casefold()), key=rank
         )
-        shown = found[:QUEUE_ROWS_MAX]
-        rows = await asyncio.gather(*(self._queue_row(info, lengths) for info in shown))
-        for info, row in zip(shown, rows, strict=True):
+        checked = found[:QUEUE_ROWS_MAX]
+        checked += [info for info in found[QUEUE_ROWS_MAX:] if info.holders][:STALL_CHECKS_MAX]
+        summaries = await asyncio.gather(*map(self._queue_summary, checked))
+        shown = sorted(
+            zip(checked, summaries, strict=True), key=lambda pair: not (pair[1] and pair[1].is_stalled)
+        )[:QUEUE_ROWS_MAX]
+        rows = await asyncio.gather(*(self._queue_row(info, summary, lengths) for info, summary in shown))
+        for (info, _), row in zip(shown, rows, strict=True):
             row["is_dead_letter_queue"] = info.name in dead
         return {
             "rows": rows,
@@ -171,23 +187,37 @@ class Api:
     async def _object(self, key: str) -> dict[str, Any]:
         """Return the objects of every kind that have this name, with their values."""
         found = await self._viewer.get_by_key(_decode_key(key))
-        rows = [await self._detail_row(info) for info in found.objects]
+        elections = find_elections(found.objects)
+        rows = [
+            {**await self._detail_row(info), "is_election": is_election(info, elections)}
+            for info in found.objects
+        ]
         for row in rows:
             status = await self._viewer.schedule(_decode_key(key)) if row["kind"] == "schedule" else None
             row["schedule"] = status and self._schedule_row(ScheduleView(self._name(key), status))
         rows.sort(key=lambda row: row["schedule"] is None)  # a schedule comes before its variable
         return {"name": name_text(self._name(key)), "rows": rows}
 
-    async def _items(self, key: str, place: str) -> dict[str, Any]:
+    async def _items(self, key: str, place: str, only: Literal["", "delayed"] = "") -> dict[str, Any]:
         """Return a page of a queue's waiting items. `place` is the previous page's `rest` cursor."""
         after = msgspec.msgpack.decode(_decode_key(place), type=ItemPlace) if place else None
-        page, _ = await self._viewer.items(_decode_key(key), after, ITEMS_MAX)
+        page, _ = await self._viewer.items(_decode_key(key), after, ITEMS_MAX, delayed=bool(only))
         next_cursor = None if page.cursor is None else _encode_key(msgspec.msgpack.encode(page.cursor))
         size_bytes = sum(len(json_text(item.plain)) for item in page.items)
         return {
             "rows": [_item_row(item) for item in page.items],
             "rest": next_cursor,
             "size_bytes": size_bytes,
+        }
+
+    async def _claims(self, key: str, place: str) -> dict[str, Any]:
+        """Return a page of a queue's claimed items, oldest claim first. `place` is as for `_items`."""
+        after = checked_count(int(place), SEQUENCE_MAX, "place") if place else 0
+        claims, cursor = await self._viewer.claims(_decode_key(key), after, ITEMS_MAX)
+        return {
+            "rows": [_claim_row(claim) for claim in claims],
+            "rest": None if cursor is None else str(cursor),
+            "size_bytes": sum(len(json_text(claim.item.plain)) for claim in claims),
         }
 
     async def _access(self) -> dict[str, Any]:
@@ -241,18 +271,36 @@ class Api:
 
     async def _requeue(self, key: str, limit: int) -> dict[str, Any]:
         """Requeue some of a queue's dead letters. The page repeats the request, and shows the progress."""
-        queue = aio.Queue[Any](self._name(key), client=self._client)
-        return {"moved": await queue.requeue_dead_letters(0, limit=min(limit, REQUEUE_MAX))}
+        return {"moved": await self._queue(key).requeue_dead_letters(0, limit=min(limit, REQUEUE_MAX))}
 
     async def _purge(self, key: str) -> dict[str, Any]:
-        return {"removed": await aio.Queue[Any](self._name(key), client=self._client).clear()}
+        return {"removed": await self._queue(key).clear()}
+
+    async def _take_back(self, key: str, fence: str, delay: str) -> dict[str, Any]:
+        """Revoke a claim. An empty `delay` uses the queue's retry delay."""
+        return {"is_changed": await self._queue(key).take_back(int(fence), delay=delay.strip() or None)}
+
+    async def _cancel(self, key: str, item: str) -> dict[str, Any]:
+        return {"is_changed": await self._queue(key).cancel(id=item)}
+
+    async def _reschedule(self, key: str, item: str, delay: str) -> dict[str, Any]:
+        return {"is_changed": await self._queue(key).reschedule(delay, id=item)}
+
+    async def _pause(self, key: str) -> dict[str, Any]:
+        return {"is_changed": await self._queue(key).pause()}
+
+    async def _resume(self, key: str) -> dict[str, Any]:
+        return {"is_changed": await self._queue(key).resume()}
 
     # Table rows
 
     def _table(self, overview: Overview, kinds: Sequence[str]) -> dict[str, Any]:
         found = [info for info in overview.objects if info.kind in kinds]
         return {
-            "rows": [self._row(info) for info in found[:TABLE_ROWS_MAX]],
+            "rows": [
+                {**self._row(info), "is_election": is_election(info, overview.elections)}
+                for info in found[:TABLE_ROWS_MAX]
+            ],
             "count": _count(overview, kinds, found),
         }
 
@@ -276,7 +324,9 @@ class Api:
         row = self._row(info)
         if info.kind == "queue":
             dead = [] if info.dead_letters is None else [info.dead_letters]
-            row = await self._queue_row(info, await self._queue_lengths(dead))
+            row = await self._queue_row(
+                info, await self._queue_summary(info), await self._queue_lengths(dead)
+            )
         denial = None if await self._may_write(info.name) else "Read-only: your token lacks write permission"
         return {
             **row,
@@ -328,12 +378,15 @@ class Api:
             row["subscribers"], row["subscriber_count"] = found[:SUBSCRIBERS_MAX], len(found)
         return table
 
-    async def _queue_row(self, info: ObjectInfo, lengths: Mapping[Name, int]) -> dict[str, Any]:
+    async def _queue_row(
+        self, info: ObjectInfo, summary: QueueSummary | None, lengths: Mapping[Name, int]
+    ) -> dict[str, Any]:
         """Return a queue's row with its item counts. `lengths` has the length of its dead-letter queue."""
-        counts = await count_items(self._viewer, info)
+        counts = await count_items(self._viewer, info, summary)
         row = {
             **self._row(info),
             **counts._asdict(),
+            "status": summary and _status_row(summary),
             "read_bytes": counts.listed * info.size_bytes // (info.length or 1),
             "may_write": await self._may_write(info.name),
             "dead_letters": None,
@@ -347,6 +400,9 @@ class Api:
             }
         return row
 
+    async def _queue_summary(self, info: ObjectInfo) -> QueueSummary | None:
+        return await self._viewer.queue_summary(self._client.key_of(info.name))
+
     async def _queue_lengths(self, names: Iterable[Name]) -> dict[Name, int]:
         found = await self._viewer.get_by_names(names)
         return {info.name: info.length or 0 for info in found if info.kind == "queue"}
@@ -359,6 +415,9 @@ class Api:
 
     def _key(self, name: Any) -> str:
         return _encode_key(self._client.key_of(name))
+
+    def _queue(self, key: str) -> aio.Queue[Any]:
+        return aio.Queue[Any](self._name(key), client=self._client)
 
     def _name(self, key: str) -> Any:
         packed = _decode_key(key)
@@ -389,9 +448,42 @@ def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
+def _status_row(summary: QueueSummary) -> dict[str, Any]:
+    """Return what clusters report about a queue since version 6, which also accept the job controls."""
+    options = summary.options or {}
+    times_ms = {
+        "oldest_ready_s": summary.oldest_ready_ms,
+        "oldest_claim_s": summary.oldest_claim_ms,
+        "unfinished_s": summary.unfinished_ms,
+        "time_limit_s": options.get("time_limit_ms") or None,
+    }
+    return {
+        "is_paused": summary.is_paused,
+        "is_stalled": summary.is_stalled,
+        "idle_consumers": summary.getters,
+        "deliveries_max": options.get("deliveries_max") or None,
+        **{name: time_ms and time_ms / 1000 for name, time_ms in times_ms.items()},
+    }
+
+
+def _claim_row(claim: ClaimedItem[Any]) -> dict[str, Any]:
+    worker = escape_controls(claim.worker)
+    process = _DEFAULT_CLIENT_NAME.fullmatch(worker)
+    return {
+        **_item_row(claim.item),
+        "fence": str(claim.fence),  # can exceed JavaScript's exact integers
+        "worker": {"session": claim.session_id, "name": worker},
+        "process": process and process.groupdict(),
+        "age_s": claim.age_s,
+        "time_left_s": claim.time_left_s,
+        "deliveries": claim.item.deliveries,
+    }
+
+
 def _item_row(item: QueueItem[Any]) -> dict[str, Any]:
     task, failure = find_task(item.plain), item.last_failure
     return {
+        "id": item.id,
         "value": _truncate(task.message if task else json_lines(item.plain), ITEM_CHARS_MAX),
         "task": task
         and {

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
 from raftcoord import ObjectInfo
 from raftcoord.console.health import Problem, find_problems
-from raftcoord.console.rows import object_row
+from raftcoord.console.rows import object_row, waits_text
 from raftcoord.console.schedules import ScheduleView, find_schedule_problems
 from raftcoord.console.viewer import Listing, Viewer
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls
+from raftcoord.protocol.values import Name
 
 _UNREACHABLE_RESULT: Final[tuple[Any, Any]] = (([], "No replica is reachable."), ([], True))
 _NOT_APPLIED: Final = "Holders and waiters are unknown until a leader is elected."
@@ -31,6 +32,7 @@ class Overview:
         read_error: why the objects could not be read, or "" on success.
         schedules: a subset of the schedules: blocked schedules first, then by next run.
         schedule_count: the total number of schedules.
+        elections: the names of the locks whose waiters are an election's standbys.
     """
 
     summary: dict[str, Any]
@@ -41,6 +43,11 @@ class Overview:
     read_error: str
     schedules: list[ScheduleView]
     schedule_count: int
+    elections: frozenset[Name] = frozenset()
+
+    def waits_text(self, info: ObjectInfo) -> str:
+        """Format an object's waiters. Standbys are meant to wait, so their wait time is omitted."""
+        return f"{info.waiting:,} on standby" if is_election(info, self.elections) else waits_text(info)
 
     @property
     def headline(self) -> str:
@@ -97,15 +104,18 @@ async def fetch_overview(viewer: Viewer) -> Overview:
     ages = [listing.age_s for listing in listings]
     if not (summary["is_applied"] or any(listing.objects for listing in listings)):
         read_error = read_error or _NOT_APPLIED
+    objects = [info for listing in listings for info in listing.objects]
+    elections = await _fetch_elections(viewer, objects)
     return Overview(
         summary,
         find_problems(summary, viewer.commands, find_schedule_problems(schedules, viewer.commands)),
-        sort_by_contention(info for listing in listings for info in listing.objects),
+        sort_by_contention(objects, elections),
         None if None in ages else max((age_s for age_s in ages if age_s is not None), default=None),
         all(listing.next_cursor is None for listing in listings),
         read_error,
         schedules,
         len(schedules) if has_all else summary["objects"].get("schedules", 0),
+        elections,
     )
 
 
@@ -128,14 +138,39 @@ async def _fetch_schedules(viewer: Viewer) -> tuple[list[ScheduleView], bool]:
         return [], True
 
 
-def sort_by_contention(objects: Iterable[ObjectInfo]) -> list[ObjectInfo]:
+async def _fetch_elections(viewer: Viewer, objects: Iterable[ObjectInfo]) -> frozenset[Name]:
+    waited_for = [info.name for info in objects if info.kind == "lock" and info.waiting]
+    try:
+        return find_elections(await viewer.get_by_names(waited_for)) if waited_for else frozenset()
+    except RaftcoordError:  # still show them, as plain locks
+        return frozenset()
+
+
+def find_elections(objects: Collection[ObjectInfo]) -> frozenset[Name]:
+    """Return the names of the locks whose holder also owns the ephemeral variable with the same name.
+
+    The cluster stores an `Election` as that pair, and does not know it as a kind.
+    """
+    owners = {info.name: info.holders for info in objects if info.kind == "variable" and info.holders}
+    return frozenset(
+        info.name for info in objects if info.kind == "lock" and info.holders == owners.get(info.name)
+    )
+
+
+def is_election(info: ObjectInfo, elections: Collection[Name]) -> bool:
+    """Return whether an object is the lock of one of these elections."""
+    return info.kind == "lock" and info.name in elections
+
+
+def sort_by_contention(objects: Iterable[ObjectInfo], elections: Collection[Name] = ()) -> list[ObjectInfo]:
     """Sort objects: contended first, then held, then the rest; within each group, the longest first.
 
-    Fencing tokens give the order of acquisition.
+    Fencing tokens give the order of acquisition. An election's standbys do not count as contention.
     """
 
     def rank(info: ObjectInfo) -> tuple[bool, float, bool, float, int]:
         is_waited_for = bool(info.waiting and (info.holders or info.kind == "limit"))
+        is_waited_for &= not is_election(info, elections)
         wait_s = info.waiting_for_s or 0 if is_waited_for else 0
         return (
             not is_waited_for,

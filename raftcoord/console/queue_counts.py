@@ -1,7 +1,7 @@
 """Splits a queue's items into ready, delayed and in flight, using stale reads of bounded size.
 
-Replicas report only the sum of ready and delayed items, so the smaller group is counted by listing it. The
-reads are not atomic, so the counts of a busy queue are approximate.
+Before cluster version 6, replicas report only the sum of ready and delayed items, so the smaller group is
+counted by listing it. Those reads are not atomic, so the counts of a busy queue are approximate.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import ObjectInfo
 from raftcoord.console.viewer import Viewer
+from raftcoord.objects.queue.operations import QueueSummary
 from raftcoord.protocol.errors import UnsupportedVersion
 
 COUNTED_ITEMS_MAX: Final = 100  # per listing
@@ -31,8 +32,10 @@ class QueueCounts(NamedTuple):
     listed: int = 0
 
 
-async def count_items(viewer: Viewer, queue: ObjectInfo) -> QueueCounts:
-    """Count a queue's items. An idle, empty queue needs no reads."""
+async def count_items(viewer: Viewer, queue: ObjectInfo, summary: QueueSummary | None) -> QueueCounts:
+    """Count a queue's items. A queue that has a summary, or is idle and empty, needs no reads."""
+    if summary is not None:
+        return QueueCounts(summary.ready, summary.delayed, summary.claimed)
     key, length = viewer.client.key_of(queue.name), queue.length or 0
     in_flight = None
     with contextlib.suppress(UnsupportedVersion):

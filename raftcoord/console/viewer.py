@@ -24,8 +24,24 @@ from raftcoord.client.stale_reads import request_any_replica, stale_read
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.schedules import ScheduleView
 from raftcoord.objects.client.names_handle import NameListing, NameScope, strip_namespace, to_object_info
-from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, decode_page
-from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items, ItemsExplained, Size, Unfinished
+from raftcoord.objects.queue.listed_handle import (
+    LISTING_UNSUPPORTED,
+    ClaimedItem,
+    ItemPage,
+    decode_claims,
+    decode_page,
+)
+from raftcoord.objects.queue.operations import (
+    PAGE_ITEMS_MAX,
+    Claims,
+    Items,
+    ItemsExplained,
+    ItemsPlaced,
+    QueueSummary,
+    Size,
+    Summarize,
+    Unfinished,
+)
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
@@ -40,6 +56,7 @@ READ_TIMEOUT_S: Final = 3.0
 _FIRST_READ_TIMEOUT_S: Final = 6.0  # longer, because the client gives up on a silent replica only after 4 s
 _RIGHTS_TTL_S: Final = 5.0  # cache lifetime; the replicas still authorize every read
 _LEADER_TIMEOUT_S: Final = 1.0  # before falling back to a stale read
+_TOO_OLD: Final = (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
 ROWS_MAX: Final = 1000
 SCHEDULES_MAX: Final = 100  # each schedule takes a separate read
 # The kinds that clients wait for.
@@ -109,7 +126,7 @@ class Viewer:
         """List the oldest sessions that the token may see. Returns [] before cluster version 5."""
         deadline = self._deadline("the sessions")
         code, payload = await request_any_replica(self.client, deadline, "sessions")
-        if code in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):
+        if code in _TOO_OLD:
             return []
         if code:
             raise exception_for(code, f"cannot list the sessions: {payload}")
@@ -214,14 +231,38 @@ class Viewer:
             delayed: list only delayed items.
         """
         deadline = self._deadline("the queue items")
-        for variant in (Items,) if self.client._is_unsupported(ItemsExplained) else (ItemsExplained, Items):
+        newer = (each for each in (ItemsPlaced, ItemsExplained) if not self.client._is_unsupported(each))
+        for variant in (*newer, Items):
             operation = variant(queue, items_max, after, delayed)
             code, payload, age_s = await stale_read(self.client, operation, deadline)
-            if not (is_old := code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)):
+            if not (is_old := code in _TOO_OLD):
                 break
         if code:
             raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
         return decode_page(payload, unpack_value), age_s
+
+    async def claims(
+        self, queue: bytes, after: int, count_max: int
+    ) -> tuple[list[ClaimedItem[Any]], int | None]:
+        """Return a page of a queue's claims, oldest first, and the `after` of the next page, if any."""
+        operation = Claims(queue, count_max, after)
+        code, payload, _ = await stale_read(self.client, operation, self._deadline("the queue's claims"))
+        if code:
+            reason = "this needs cluster version 6; run `raftcoord upgrade`" if code in _TOO_OLD else payload
+            raise exception_for(code, f"cannot list the claims: {reason}")
+        cursor, listed = payload
+        return decode_claims(listed, unpack_value), cursor
+
+    async def queue_summary(self, queue: bytes) -> QueueSummary | None:
+        """Return a queue's counts, ages and state, or None before cluster version 6."""
+        if self.client._is_unsupported(Summarize):
+            return None
+        code, payload, _ = await stale_read(self.client, Summarize(queue), self._deadline("a queue"))
+        if code in _TOO_OLD:
+            return None
+        if code:
+            raise exception_for(code, f"cannot read the queue: {payload}")
+        return QueueSummary._make(payload)
 
     async def in_flight(self, queue: bytes) -> int | None:
         """Return about how many of a queue's items are claimed, or None if the replica cannot tell."""

@@ -23,7 +23,7 @@ from raftcoord.cli.tables import make_table, table_console
 from raftcoord.client.stale_reads import stale_read
 from raftcoord.console.health import verdict_line
 from raftcoord.console.overview import Overview, fetch_overview
-from raftcoord.console.rows import clients_text, held_for_text, waits_text
+from raftcoord.console.rows import clients_text, held_for_text
 from raftcoord.console.schedules import COLUMNS as SCHEDULE_COLUMNS
 from raftcoord.console.texts import json_text, jsonable, name_text
 from raftcoord.console.usage import (
@@ -170,7 +170,7 @@ def _render(
             "" if info.length is None else f"{info.length:,}",
             clients_text(info.holders),
             held_for_text(info),
-            waits_text(info),
+            overview.waits_text(info),
             clients_text(info.waiters),
         )
         table.add_row(*(Text(cell, no_wrap=rows_max is not None) for cell in cells))

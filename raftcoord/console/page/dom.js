@@ -49,20 +49,35 @@ export function command(text) {
   return make("div", { class: "command" }, make("code", {}, text), copy);
 }
 
-/** Ask for confirmation. Resolves to true if the user chooses `action`. */
-export function confirmed(title, text, action) {
+/**
+ * Ask for confirmation. Resolves to null if the user declines, and otherwise to the text in the input.
+ *
+ * The input is shown only if it has a label, `field`.
+ */
+export function confirmed(title, text, action, { field = "", value = "", decline = "Cancel" } = {}) {
   const dialog = find("#confirm");
   find("h2", dialog).textContent = title;
   find("p", dialog).textContent = text;
   const [cancel, accept] = dialog.querySelectorAll("button");
   accept.textContent = action;
+  cancel.textContent = decline;
+  const input = find("input", dialog);
+  input.value = value;
+  find("label span", dialog).textContent = field;
+  find("label", dialog).hidden = !field;
   dialog.showModal();
+  input.select();
   return new Promise((resolve) => {
     const end = (isAccepted) => {
       dialog.close();
-      resolve(isAccepted);
+      resolve(isAccepted ? input.value : null);
     };
     accept.onclick = () => end(true);
+    input.onkeydown = (event) => {
+      if (event.key !== "Enter") return;
+      event.preventDefault(); // the key would also press the button that regains the focus
+      end(true);
+    };
     cancel.onclick = dialog.oncancel = () => end(false);
   });
 }

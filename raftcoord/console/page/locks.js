@@ -1,12 +1,14 @@
 // The Locks view, the Overview's lock panel, and the details of anything that clients hold or wait for.
 
-import { clientName, clientsOf, command, empty, facts, find, make, note, quiet, show, written } from "./dom.js";
+import { badge, clientName, clientsOf, command, empty, facts, find, make, note, quiet, show, written } from "./dom.js";
 import { duration, number } from "./format.js";
 import { filtered, KIND, NAME, numeric, table } from "./table.js";
 
 const PANEL_ROWS = 5;
 
 const heldFor = (row) => (row.holders.length ? row.changed_ago_s : null);
+
+const longestWait = (row) => (row.is_election ? null : row.waiting_for_s); // standbys are meant to wait
 
 const waitQueue = (row) =>
   row.waiting > 0 && [
@@ -16,7 +18,8 @@ const waitQueue = (row) =>
 
 const HOLDER = { title: "Holder", cell: (row) => clientsOf(row.holders), sort: (row) => row.holders.map(clientName).join() };
 const HELD_FOR = numeric("Held for", heldFor, duration);
-const WAITERS = { title: "Wait queue", cell: waitQueue, sort: (row) => -row.waiting };
+const WAITERS = { title: "Wait queue", cell: (row) => [row.is_election && badge("", "Standby"), waitQueue(row)], sort: (row) => -row.waiting };
+const uncontended = () => empty("No contended locks", "An election's standbys are meant to wait, and are listed under All locks.");
 const nothing = () => empty("No holders or waiters", "Locks, semaphores, latches and barriers appear here while they are in use.");
 
 const showTable = filtered(
@@ -28,7 +31,7 @@ const showTable = filtered(
     HELD_FOR,
     { title: "Fencing token", cell: (row) => row.revision, sort: (row) => row.revision, kind: "number" },
     WAITERS,
-    numeric("Longest wait", (row) => row.waiting_for_s, duration),
+    numeric("Longest wait", longestWait, duration),
   ],
   nothing,
   (row) => [row.name, ...[...row.holders, ...row.waiters].map(clientName)],
@@ -36,20 +39,22 @@ const showTable = filtered(
 
 export function showLocks(held) {
   showTable(held);
-  show(find("#contended"), held.rows.slice(0, PANEL_ROWS), (rows) => (rows.length ? table([NAME, HOLDER, HELD_FOR, WAITERS], rows) : nothing()));
+  const rows = held.rows.filter((row) => !row.is_election).slice(0, PANEL_ROWS);
+  const instead = held.rows.length ? uncontended : nothing;
+  show(find("#contended"), [rows, instead.name], () => (rows.length ? table([NAME, HOLDER, HELD_FOR, WAITERS], rows) : instead()));
 }
 
 export const holdDetails = (row) => [
   facts(
     [
-      ["Holder", row.holders.length ? clientsOf(row.holders) : "None"],
+      [row.is_election ? "Leader" : "Holder", row.holders.length ? clientsOf(row.holders) : "None"],
       ["Held for", duration(heldFor(row))],
       ["Fencing token", row.revision || "–"],
-      ["Longest wait", duration(row.waiting_for_s)],
+      ["Longest wait", row.is_election ? null : duration(row.waiting_for_s)],
     ],
     "tiles",
   ),
-  make("h3", {}, "Wait queue"),
+  make("h3", {}, row.is_election ? "Standbys" : "Wait queue"),
   waitQueue(row) || note("No client is waiting."),
   row.ending.map((client) => [
     note("If ", written(client.name || "this client"), " is stuck, end its session to release everything it holds:"),

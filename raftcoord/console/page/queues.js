@@ -2,7 +2,7 @@
 
 import { chart, draw, record, samples, sparkline } from "./charts.js";
 import { badge, clientName, clientsOf, confirmed, empty, facts, failure, find, invalidate, listed, make, note, quiet, show, written } from "./dom.js";
-import { number, plural } from "./format.js";
+import { duration, number, plural } from "./format.js";
 import { OLD_S } from "./overview.js";
 import { get, onTyped, paged, poller, post, refresh, showFailure } from "./polling.js";
 import { isShown, nameButton, route } from "./route.js";
@@ -12,11 +12,13 @@ const PANEL_ROWS = 5;
 const TREND_MS = 60_000;
 const GROWTH_MIN = 10; // items within `TREND_MS`
 const GROWTH_SHARE_MIN = 0.1;
+const EXCERPT_CHARS_MAX = 120;
 
 const depths = (row) => samples(row.key, TREND_MS).map(([, depth]) => depth);
 
-/** Waiters are consumers unless items are ready: then they are producers that wait for capacity. */
-const idleConsumers = (row) => ((row.ready ?? row.length) ? [] : row.waiters);
+/** Consumers come first among the waiters. An older cluster does not count them, but has none while items are ready. */
+const idleCount = (row) => row.status?.idle_consumers ?? ((row.ready ?? row.length) ? 0 : row.waiting);
+const idleConsumers = (row) => row.waiters.slice(0, idleCount(row));
 const consumers = (row) =>
   [...new Map([...row.holders, ...idleConsumers(row)].map((each) => [each.session, each])).values()].sort((one, other) =>
     clientName(one).localeCompare(clientName(other)),
@@ -24,6 +26,8 @@ const consumers = (row) =>
 
 /** Return the tone and label of a queue's state. */
 function stateOf(row) {
+  if (row.status?.is_paused) return ["warn", "Paused"];
+  if (row.status?.is_stalled) return ["bad", "Stalled"];
   if (row.is_dead_letter_queue) return ["", "Dead letters"];
   if (!(row.ready ?? row.length)) return consumers(row).length ? ["good", "Keeping up"] : ["", "Idle"];
   const history = depths(row);
@@ -59,6 +63,8 @@ const queueTable = sortable([
   counted("Delayed", "delayed"),
   numeric("In flight", (row) => row.in_flight),
   DEAD,
+  numeric("Oldest ready", (row) => row.status?.oldest_ready_s, duration),
+  numeric("Oldest claim", (row) => row.status?.oldest_claim_s, duration),
   DEPTH,
   { title: "Consumers", cell: (row) => listed(consumers(row).slice(0, 3).map(clientName), consumers(row).length), sort: CONSUMERS.sort },
 ]);
@@ -67,15 +73,20 @@ const noQueues = () => empty("No queues", "A queue appears when a client puts an
 const filter = () => (isShown("queues") ? find("#queues input").value : "");
 let listedQueues = []; // the rows of the list's latest poll
 
+const stallText = (row) => `Its workers hold ${plural(row.in_flight, "item")}, and have finished none for ${duration(row.status.unfinished_s)}.`;
+const stallNotice = (row) =>
+  make("p", { class: "notice bad" }, make("strong", {}, "Queue ", written(row.name), " is stalled. "), stallText(row), " ", nameButton(row, "Show the jobs"));
+
 function showQueues({ rows, count: total, is_whole: isWhole }) {
   if (isShown("overview")) {
+    show(find("#stalled"), rows.filter((row) => row.status?.is_stalled).slice(0, PANEL_ROWS), (stalled) => stalled.map(stallNotice));
     const deepest = rows.filter((row) => !row.is_dead_letter_queue).slice(0, PANEL_ROWS);
     show(find("#deepest"), deepest, () => (deepest.length ? table([NAME, STATE, READY, CONSUMERS, DEAD], deepest) : noQueues()));
     return;
   }
   show(find("#queues .content"), [rows, total, isWhole, filter()], () => [
     rows.length ? queueTable(rows) : filter() ? noMatches() : noQueues(),
-    total > rows.length && note(`Showing the ${rows.length} deepest of ${plural(total, "queue")}. Filter to find the others.`),
+    total > rows.length && note(`Showing ${rows.length} of ${plural(total, "queue")}, stalled and deepest first. Filter to find the others.`),
     !isWhole && note("There are too many queues to scan. ", make("a", { href: "#/search" }, "Search by name"), " to find the others."),
   ]);
 }
@@ -91,7 +102,10 @@ const pollQueues = poller(
     draw();
     return seen.size_bytes;
   },
-  (error) => showFailure(find(isShown("overview") ? "#deepest" : "#queues .content"))(error),
+  (error) => {
+    show(find("#stalled"), [], () => null);
+    showFailure(find(isShown("overview") ? "#deepest" : "#queues .content"))(error);
+  },
 );
 onTyped(find("#queues input"), pollQueues);
 
@@ -111,10 +125,11 @@ const lastFailure = ({ summary: text, origin, details: trace }, id) =>
     trace && make("details", { "data-id": id }, make("summary", { "data-focus": id }, "Details"), make("pre", { class: "written" }, trace)),
   );
 
-function item({ task, value, notes, failure: last }, place) {
+/** Create an item's list entry, with its buttons beside it and `below` under it. */
+function item({ task, value, notes, failure: last }, place, buttons, below) {
   const body = make("pre", { class: "written" }, value);
-  return make(
-    "li",
+  const content = make(
+    "div",
     {},
     task
       ? [
@@ -126,44 +141,166 @@ function item({ task, value, notes, failure: last }, place) {
     last && lastFailure(last, `failure ${place}`),
     notes.length > 0 && make("div", { class: "tags" }, notes.map(written)),
   );
+  return make("li", {}, make("div", { class: "job" }, content, buttons && make("div", { class: "actions" }, buttons)), below);
 }
 
-const itemList = (selector, keyOf, nothing) =>
+const waitingItem = (queue, row, place) => item(row, place, row.id && [reschedule(queue, row), cancel(queue, row)]);
+
+const claimedItem = (queue, row) =>
+  item(
+    row,
+    row.fence,
+    takeBack(queue, row),
+    facts([
+      ["Worker", written(clientName(row.worker))],
+      ["Host", row.process && written(row.process.host)],
+      ["Process", row.process && row.process.pid],
+      ["Claimed for", duration(row.age_s)],
+      ["Times out in", row.time_left_s === null ? null : duration(row.time_left_s)],
+      ["Delivery", number(row.deliveries) + (queue.status.deliveries_max ? ` of ${number(queue.status.deliveries_max)}` : "")],
+    ]),
+  );
+
+/** Poll a list in the open queue's details. `queueOf` picks the queue to read, if any; `query` adds parameters. */
+const itemList = (selector, endpoint, queueOf, query, entry, nothing) =>
   paged(
     find(selector, details),
-    "items",
-    () => (opened?.key === route().object && keyOf(opened) ? { key: keyOf(opened) } : null),
-    (rows) => (rows.length ? make("ol", {}, rows.map(item)) : note(nothing)),
+    endpoint,
+    () => (opened?.key === route().object && queueOf(opened) ? { key: queueOf(opened).key, ...query() } : null),
+    (rows) => (rows.length ? make("ol", {}, rows.map((row, place) => entry(queueOf(opened), row, place))) : note(nothing())),
   );
+const onlyDelayed = find(".only-delayed input", details);
 const itemPolls = [
-  itemList(".items", (row) => row.key, "No items are waiting."),
-  itemList(".dead", (row) => row.dead_letters?.key, "No dead letters."),
+  itemList(
+    ".items",
+    "items",
+    (row) => row,
+    () => ({ only: onlyDelayed.checked ? "delayed" : "" }),
+    waitingItem,
+    () => (onlyDelayed.checked ? "No items are delayed." : "No items are waiting."),
+  ),
+  itemList(".dead", "items", (row) => row.dead_letters, () => ({ only: "" }), (_, row, place) => item(row, place), () => "No dead letters."),
+  itemList(".claims", "claims", (row) => row.status && row, () => ({}), claimedItem, () => "No worker holds a claim."),
 ];
+onlyDelayed.addEventListener("change", () => itemPolls[0]());
 
-/** Create a button that asks for confirmation, and then reports the text that `perform` returns. */
-function action(label, queue, isAllowed, question, perform) {
+/**
+ * Create a button that asks for confirmation, and then reports the text that `perform` returns.
+ *
+ * `perform` receives the confirmation's input. `id` tells the button from others with its label.
+ */
+function action({ label, id, kind, isEnabled, title, question, options }, perform) {
   const onclick = async () => {
-    if (!(await confirmed(`${label} ${queue.name}?`, question, label))) return;
+    const answer = await confirmed(title, question, label, options);
+    if (answer === null) return;
     const key = route().object;
     outcome.replaceChildren(note("Working…"));
     outcome.scrollIntoView({ block: "center" });
-    const result = await perform().then((text) => make("p", { class: "notice good" }, text), (error) => failure(error.message));
+    const result = await perform(answer).then((text) => make("p", { class: "notice good written" }, text), (error) => failure(error.message));
     if (route().object === key) outcome.replaceChildren(result);
     refresh();
   };
-  const kind = label === "Purge" ? "danger" : "primary";
-  const disabled = isAllowed && queue.length ? null : "";
-  return make("button", { type: "button", class: kind, "data-focus": `${label} ${queue.key}`, disabled, onclick }, label);
+  return make("button", { type: "button", class: kind, "data-focus": `${label} ${id}`, disabled: isEnabled ? null : "", onclick }, label);
 }
 
 const purge = (queue) =>
   action(
-    "Purge",
-    queue,
-    queue.may_write,
-    `This permanently deletes all ready and delayed items (now ${number(queue.length)}). Items in flight are kept.`,
+    {
+      label: "Purge",
+      id: queue.key,
+      kind: "danger",
+      isEnabled: queue.may_write && queue.length,
+      title: `Purge ${queue.name}?`,
+      question: `This permanently deletes all ready and delayed items (now ${number(queue.length)}). Items in flight are kept.`,
+    },
     async () => `${plural((await post("purge", { key: queue.key })).removed, "item")} deleted`,
   );
+
+const pause = (queue) =>
+  action(
+    {
+      label: "Pause",
+      id: queue.key,
+      isEnabled: queue.may_write,
+      title: `Pause ${queue.name}?`,
+      question: "Consumers receive no items until you resume the queue. Puts and running jobs continue.",
+    },
+    async () => ((await post("pause", { key: queue.key })).is_changed ? "Queue paused" : "The queue was already paused"),
+  );
+
+const resume = (queue) =>
+  action(
+    { label: "Resume", id: queue.key, kind: "primary", isEnabled: queue.may_write, title: `Resume ${queue.name}?`, question: "Consumers receive items again." },
+    async () => ((await post("resume", { key: queue.key })).is_changed ? "Queue resumed" : "The queue was not paused"),
+  );
+
+/** Change one item or claim, and throw `tooLate` if it is gone. */
+async function change(endpoint, values, tooLate) {
+  if (!(await post(endpoint, values)).is_changed) throw new Error(`Too late: ${tooLate}. Nothing was changed.`);
+}
+
+const NOT_WAITING = "the item was delivered or removed, or has just become ready";
+
+/** Quote the start of an item, because the list may move while the user confirms. */
+function excerpt({ task, value }) {
+  const text = task ? `${task.name} ${task.id}` : value.replace(/\s+/g, " ");
+  return text.length > EXCERPT_CHARS_MAX ? `${text.slice(0, EXCERPT_CHARS_MAX)}…` : text;
+}
+
+const cancel = (queue, row) =>
+  action(
+    {
+      label: "Cancel item",
+      id: row.id,
+      kind: "danger",
+      isEnabled: queue.may_write,
+      title: "Cancel this item?",
+      question: `${excerpt(row)}\n\nThis permanently deletes the item.`,
+      options: { decline: "Keep item" },
+    },
+    async () => {
+      await change("cancel", { key: queue.key, item: row.id }, NOT_WAITING);
+      return "Item cancelled";
+    },
+  );
+
+const reschedule = (queue, row) =>
+  action(
+    {
+      label: "Reschedule",
+      id: row.id,
+      isEnabled: queue.may_write,
+      title: "Reschedule this item?",
+      question: `${excerpt(row)}\n\nThe item joins the end of the queue after the delay.`,
+      options: { field: "Delay, such as 0s, 10m or 2h", value: "10m" },
+    },
+    async (delay) => {
+      await change("reschedule", { key: queue.key, item: row.id, delay }, NOT_WAITING);
+      return "Item rescheduled";
+    },
+  );
+
+function takeBack(queue, row) {
+  const isLast = row.deliveries >= (queue.status.deliveries_max ?? Infinity);
+  const lastFate = queue.dead_letters ? `moves to ${queue.dead_letters.name}` : "is permanently deleted, because the queue has no dead-letter queue";
+  const fate = isLast ? `This is its last delivery, so the item ${lastFate}.` : "This delivery fails, and the item is delivered again.";
+  const worker = row.process ? `process ${row.process.pid} on ${row.process.host}` : clientName(row.worker);
+  const warning = `The worker is not interrupted. If it hangs, restart ${worker}.`;
+  return action(
+    {
+      label: "Take back",
+      id: row.fence,
+      isEnabled: queue.may_write,
+      title: "Take back this item?",
+      question: `${excerpt(row)}\n\n${fate} ${warning}`,
+      options: isLast ? {} : { field: "Delay, such as 0s or 1h; empty for the queue's retry delay" },
+    },
+    async (delay) => {
+      await change("take_back", { key: queue.key, fence: row.fence, delay }, "the claim has already ended");
+      return `Item taken back. ${warning}`;
+    },
+  );
+}
 
 /** Requeue the dead letters that exist now, in batches: requeued items may fail again and return at once. */
 async function requeueAll(dead, queue) {
@@ -182,10 +319,14 @@ async function requeueAll(dead, queue) {
 
 const requeue = (dead, queue) =>
   action(
-    "Requeue",
-    dead,
-    dead.may_write && queue.may_write,
-    `This moves ${plural(dead.length, "dead letter")} to the end of ${queue.name}. If other queues share this dead-letter queue, their items move too.`,
+    {
+      label: "Requeue",
+      id: dead.key,
+      kind: "primary",
+      isEnabled: dead.may_write && queue.may_write && dead.length,
+      title: `Requeue ${dead.name}?`,
+      question: `This moves ${plural(dead.length, "dead letter")} to the end of ${queue.name}. If other queues share this dead-letter queue, their items move too.`,
+    },
     () => requeueAll(dead, queue),
   );
 
@@ -194,33 +335,53 @@ const heading = (title, isAllowed, buttons) => [
   make("div", { class: "actions" }, !isAllowed && quiet("Your token lacks write permission"), buttons),
 ];
 
+const stallAdvice = (row) =>
+  make(
+    "div",
+    { class: "notice bad" },
+    stallText(row),
+    " If the jobs below hang:",
+    make(
+      "ol",
+      {},
+      make("li", {}, "Take back each job. A delay, such as 1h, keeps it from blocking the next worker, and lets you cancel it."),
+      make("li", {}, "Restart its worker's process, or start another worker."),
+    ),
+  );
+
 function summary(row) {
   const names = consumers(row);
   const sources = listedQueues.filter((each) => each.dead_letters?.key === row.key);
-  const isBlocked = row.waiting > 0 && !idleConsumers(row).length;
+  const blocked = row.waiting - idleCount(row);
   return [
+    row.status?.is_stalled && stallAdvice(row),
+    row.status?.is_paused && make("p", { class: "notice warn" }, "Consumers receive no items until the queue is resumed."),
     facts(
       [
         ["Ready", count(row, "ready")],
         ["Delayed", count(row, "delayed")],
         ["In flight", number(row.in_flight)],
         ["Dead letters", number(row.dead_letters?.length)],
+        ["Oldest ready", row.status && duration(row.status.oldest_ready_s)],
+        ["Oldest claim", row.status && duration(row.status.oldest_claim_s)],
       ],
       "tiles",
     ),
     make("p", {}, quiet("Consumers: "), names.length ? clientsOf(names) : "none holds a claim or waits for an item"),
     sources.length > 0 && make("p", {}, quiet("To requeue these dead letters, open their source: "), sources.map((each) => [nameButton(each), " "])),
-    isBlocked && make("p", {}, quiet("Producers waiting for capacity: "), clientsOf(row.waiters, row.waiting)),
+    blocked > 0 && make("p", {}, quiet("Producers waiting for capacity: "), clientsOf(row.waiters.slice(idleCount(row)), blocked)),
+    row.status?.time_limit_s && make("p", {}, quiet("Time limit per claim: "), duration(row.status.time_limit_s)),
   ];
 }
 
 /** Show a queue's details, or hide them if `row` is undefined. */
 export function showQueue(row) {
-  const isNew = row?.key !== opened?.key || row?.dead_letters?.key !== opened?.dead_letters?.key;
+  const isNew = row?.key !== opened?.key || !row?.status !== !opened?.status || row?.dead_letters?.key !== opened?.dead_letters?.key;
   opened = row ?? null;
   details.hidden = !row;
   if (isNew) {
-    for (const element of details.querySelectorAll(".items, .dead")) {
+    onlyDelayed.checked = false;
+    for (const element of details.querySelectorAll(".items, .dead, .claims")) {
       element.replaceChildren();
       invalidate(element);
     }
@@ -230,7 +391,13 @@ export function showQueue(row) {
   if (!row) return;
   if (!isShown("overview", "queues") || !listedQueues.some((each) => each.key === row.key)) record(row.key, row.length);
   const dead = row.dead_letters;
+  const state = stateOf({ ...row, is_dead_letter_queue: listedQueues.some((each) => each.dead_letters?.key === row.key) });
+  show(find(".state-title", details), [row.key, state, row.may_write, !row.status], () => [
+    badge(...state),
+    row.status && (row.status.is_paused ? resume(row) : pause(row)),
+  ]);
   show(find(".summary", details), row, summary);
+  find(".claimed", details).hidden = !row.status;
   show(find(".items-title", details), [row.key, row.length, row.may_write], () => heading("Waiting items, in delivery order", row.may_write, purge(row)));
   find(".dead-letters", details).hidden = !dead;
   if (!dead) return;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,42 +12,48 @@ from typing import Any
 
 import dramatiq
 import pytest
+from autojump_loop import let_pass, until
 from server_harness import serving
 
-from raftcoord import Admin, aio
+from raftcoord import Admin, LockLost, UnsupportedVersion, aio
 from raftcoord.celery.chunks import REFERENCE_KEY
 from raftcoord.celery.messages import encode_message
-from raftcoord.console.api import QUEUE_ROWS_MAX, SEARCH_ROWS_MAX, Api
+from raftcoord.console.api import ITEMS_MAX, QUEUE_ROWS_MAX, SEARCH_ROWS_MAX, Api
+from raftcoord.console.overview import fetch_overview
 from raftcoord.console.queue_counts import COUNTED_ITEMS_MAX
 from raftcoord.console.tasks import find_task
 from raftcoord.console.viewer import ROWS_MAX, Viewer
 from raftcoord.protocol.permissions import Permissions
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 
 MANY = COUNTED_ITEMS_MAX + 50
 
 
 @asynccontextmanager
 async def serving_api(
-    directory: Path, namespace: str | None = None, viewer: type[Viewer] = Viewer
+    directory: Path, namespace: str | None = None, viewer: type[Viewer] = Viewer, version: int | None = None
 ) -> AsyncIterator[tuple[aio.Client, Api]]:
     async with (
-        serving(directory) as server,
+        serving(
+            directory, release=Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
+        ) as server,
         aio.Client(server.config.listen, namespace=namespace, set_as_default=False) as client,
     ):
         yield client, Api(viewer(client, Admin(server.config.listen)))
 
 
+@pytest.mark.parametrize("version", [5, 6])
 @pytest.mark.parametrize(("ready", "delayed"), [(0, 0), (3, 2), (MANY, 2), (3, MANY), (MANY, MANY)])
 async def test_web_ui_counts_ready_delayed_and_in_flight_items(
-    tmp_path: Path, ready: int, delayed: int
+    tmp_path: Path, ready: int, delayed: int, version: int
 ) -> None:
-    async with serving_api(tmp_path) as (client, api):
+    async with serving_api(tmp_path, version=version) as (client, api):
         jobs = aio.Queue[int]("jobs", client=client)
         await jobs.put_many(range(ready + 1))
         await jobs.put_many(range(delayed), delay=3600)
         async with jobs.claim():
             [row] = (await api.read_handlers["queues"](""))["rows"]
-    is_exact = min(ready, delayed) < MANY
+    is_exact = version >= 6 or min(ready, delayed) < MANY
     expected = (ready, delayed) if is_exact else (COUNTED_ITEMS_MAX, COUNTED_ITEMS_MAX)
     assert (row["ready"], row["delayed"], row["in_flight"], row["is_exact"]) == (*expected, 1, is_exact)
 
@@ -64,6 +71,92 @@ async def test_web_ui_sorts_deepest_queue_first_and_filters_across_all_queues(tm
             ROWS_MAX + 1,
         )
         assert [row["name"] for row in (await api.read_handlers["queues"]("0999"))["rows"]] == ["q0999"]
+
+
+async def test_web_ui_lists_a_shallow_stalled_queue_before_the_deepest(tmp_path: Path) -> None:
+    async with serving_api(tmp_path) as (client, api):
+        for number in range(QUEUE_ROWS_MAX):
+            await aio.Queue(f"deep{number}", client=client).put_many(range(3))
+        jobs = aio.Queue[str]("jobs", client=client)
+        await jobs.put_many(["hangs", "waits"])
+        await let_pass(30)
+        async with jobs.claim():
+            await let_pass(70)
+            rows = (await api.read_handlers["queues"](""))["rows"]
+    assert (rows[0]["name"], len(rows)) == ("jobs", QUEUE_ROWS_MAX)
+    assert [row["name"] for row in rows if row["status"]["is_stalled"]] == ["jobs"]
+    ages_s = [rows[0]["status"][name] for name in ("oldest_ready_s", "oldest_claim_s")]
+    assert ages_s == pytest.approx([100, 70], abs=5)
+
+
+@pytest.mark.parametrize("namespace", [None, "shop"])
+async def test_web_ui_controls_jobs_and_reports_when_it_is_too_late(
+    tmp_path: Path, namespace: str | None
+) -> None:
+    async with serving_api(tmp_path, namespace) as (client, api):
+        read, write = api.read_handlers, api.write_handlers
+        jobs = aio.Queue[int]("jobs", client=client)
+        await jobs.put_many(range(ITEMS_MAX + 2))
+        claims = [await jobs.claim() for _ in range(ITEMS_MAX + 1)]
+        key = (await read["queues"](""))["rows"][0]["key"]
+
+        async def twice(endpoint: str, *arguments: str) -> list[bool]:
+            return [(await write[endpoint](key, *arguments))["is_changed"] for _ in range(2)]
+
+        first = await read["claims"](key, "")
+        second = await read["claims"](key, first["rest"])
+        assert [row["value"] for row in first["rows"] + second["rows"]] == [
+            str(each.value) for each in claims
+        ]
+        [last] = second["rows"]
+        assert (last["worker"]["name"], last["deliveries"], second["rest"]) == (client.name, 1, None)
+        assert last["process"]["pid"] == str(os.getpid())
+        with pytest.raises(ValueError, match="not a duration"):
+            await write["take_back"](key, last["fence"], "soon")
+        assert await twice("take_back", last["fence"], "1h") == [True, False]
+        with pytest.raises(LockLost):
+            await claims.pop().ack()
+        [delayed] = (await read["items"](key, "", "delayed"))["rows"]
+        assert delayed["value"] == last["value"]
+        assert await twice("cancel", delayed["id"]) == [True, False]
+        [ready] = (await read["items"](key, ""))["rows"]
+        assert await twice("reschedule", ready["id"], "1h") == [True, False]
+        assert await twice("pause") == [True, False]
+        [row] = (await read["object"](key))["rows"]
+        assert (row["ready"], row["delayed"], row["status"]["is_paused"]) == (0, 1, True)
+        assert await twice("resume") == [True, False]
+        for claim in claims:
+            await claim.ack()
+
+
+async def test_web_ui_offers_no_job_controls_before_cluster_version_6(tmp_path: Path) -> None:
+    async with serving_api(tmp_path, version=5) as (client, api):
+        await aio.Queue("jobs", client=client).put(1)
+        [row] = (await api.read_handlers["queues"](""))["rows"]
+        [item] = (await api.read_handlers["items"](row["key"], ""))["rows"]
+        assert (row["status"], item["id"], item["value"]) == (None, None, "1")
+        with pytest.raises(UnsupportedVersion, match="raftcoord upgrade"):
+            await api.read_handlers["claims"](row["key"], "")
+
+
+async def test_standby_of_an_election_is_not_contention(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+        await aio.Variable("lock", client=client).set("guarded by the lock with its name")
+        waits = []
+        for kind, name in ((aio.Election, "election"), (aio.Lock, "lock")):
+            await kind(name, client=client).acquire()
+            waits.append(asyncio.create_task(kind(name, client=client).acquire()))
+            await until(lambda: server.status()["waiters"] == len(waits))
+            await let_pass(5)
+        overview = await fetch_overview(Viewer(client, Admin(server.config.listen)))
+        for wait in waits:
+            wait.cancel()
+        await asyncio.wait(waits)
+    assert ([info.name for info in overview.objects], overview.elections) == (
+        ["lock", "election"],
+        {"election"},
+    )
+    assert overview.waits_text(overview.objects[1]) == "1 on standby"
 
 
 class ReadMostly(Viewer):
