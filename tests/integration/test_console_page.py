@@ -16,7 +16,7 @@ import pytest
 from browser import CHROMIUM, Browser
 from processes import Run
 
-from raftcoord import Admin, Client, Lock, Pub, Queue, Schedule, Sub, Variable
+from raftcoord import Admin, Client, Lock, LockLost, Pub, Queue, Schedule, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
 
 pytest_plugins = ["cluster_fixtures"]
@@ -358,6 +358,39 @@ def test_web_ui_sorts_filters_and_purges_queues_after_confirmation(
         click(browser, "#confirm button", "Purge")
         browser.until(f"{text_of('#object')}.includes('3 items deleted')")
         assert (short.qsize(), long.qsize()) == (1, 0)
+
+
+def test_web_ui_pauses_queue_and_takes_back_reschedules_and_cancels_item(
+    cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    jobs = Queue("controlled", client=client)
+    jobs.put("hangs")
+    with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
+
+        def perform(label: str, outcome: str, delay: str | None = None) -> tuple[bool, int, int, int]:
+            """Click and confirm a button. Return whether the queue is paused, and its item counts."""
+            click(browser, "#queue button", label)
+            browser.until("document.querySelector('#confirm').open")
+            if delay is not None:
+                browser.run(f"document.querySelector('#confirm input').value = {json.dumps(delay)}")
+            click(browser, "#confirm button", label)
+            browser.until(f"{text_of('#object [role=status]')}.includes({json.dumps(outcome)})")
+            status = jobs.status()
+            return status.is_paused, status.claimed, status.ready, status.delayed
+
+        claim = jobs.claim(timeout=60)
+        browser.open(f"{url}#/queues")
+        click(browser, "#queues button.name", "controlled")
+        browser.until(f"/hangs.*tester/s.test({text_of('#queue .claims')})")
+        assert perform("Pause", "Queue paused") == (True, 1, 0, 0)
+        browser.until(f"{text_of('#queue .state-title')}.includes('Paused')")
+        assert perform("Take back", "Item taken back", delay="0s") == (True, 0, 1, 0)
+        with pytest.raises(LockLost):
+            claim.ack()
+        assert perform("Reschedule", "Item rescheduled", delay="1h") == (True, 0, 0, 1)
+        browser.until(f"/hangs.*due in/s.test({text_of('#queue .items')})")
+        assert perform("Cancel item", "Item cancelled") == (True, 0, 0, 0)
+        assert perform("Resume", "Queue resumed") == (False, 0, 0, 0)
 
 
 def test_web_ui_shows_failed_replica_after_failover(tmp_path: Path) -> None:
