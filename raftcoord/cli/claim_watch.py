@@ -39,7 +39,8 @@ class ClaimWatch:
         return bool(self._claim.client.run(self._claim._aio._why_not_held(_TIMEOUT_S)) == REVOKED)
 
     async def _start(self) -> asyncio.Task[None]:
-        return self._claim._aio.client.core.background.start(self._watch())
+        task: asyncio.Task[None] = self._claim._aio.client.core.background.start(self._watch())
+        return task
 
     async def _watch(self) -> None:
         handle, pause_s = self._claim._aio, _FIRST_POLL_S
