@@ -222,7 +222,7 @@ def end_session(session: str) -> None:
     with operator_client() as client:
         client.connect(timeout=CONNECT_TIMEOUT_S)
         if session.removeprefix("-").isdecimal():
-            session_id = click.IntRange(min=1).convert(session, None, click.get_current_context())
+            session_id = click.IntRange(min=1).convert(int(session), None, click.get_current_context())
         else:
             session_id = client.run(_session_named(session, Viewer(client.aio, make_admin())))
         name = client.run(_client_name(session_id, client.aio))

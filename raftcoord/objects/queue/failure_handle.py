@@ -139,7 +139,7 @@ def _frames(error: BaseException, count: int) -> list[str]:
 def _related_lines(raised: BaseException, main: BaseException) -> list[str]:
     """Describe the notes, group members and causes of an exception. A chain ends with its root cause."""
     lines: list[str] = []
-    pending, seen = [("Group", raised)], set()
+    pending, seen = [("Group", raised)], set[int]()
     with contextlib.suppress(Exception):  # invariant 1: any attribute may be a property that raises
         while pending and len(seen) < _RELATED_MAX:
             label, error = pending.pop()
