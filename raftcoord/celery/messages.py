@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import re
 import time
 import uuid
 from collections.abc import Callable
@@ -38,7 +37,6 @@ Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, 
 
 _encode_json: Final = json.JSONEncoder().encode  # `json.dumps` would create an encoder for each message
 _RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # for UUIDv5 task ids
-_RANDOM_UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 _KEYED_ID_BYTES_MAX: Final = 255
 
 
@@ -151,11 +149,6 @@ def fits_in_key(task_id: object) -> bool:
 def task_key(task_id: str, *, is_group_member: bool) -> str:
     """Return the key of a delayed task. The headers do not tell a chord's member from a group's."""
     return f"member/{task_id}" if is_group_member else task_id
-
-
-def has_generated_id(payload: Payload) -> bool:
-    """Return whether a task's id is a random UUID, like the ids that Celery generates."""
-    return _RANDOM_UUID.fullmatch(payload["headers"]["id"]) is not None
 
 
 def put_options(payload: Payload, queue_ttl_ms: int | None, *, with_key: bool = False) -> ItemOptions:

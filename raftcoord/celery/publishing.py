@@ -7,7 +7,7 @@ Invariants:
   3. For an accepted task, a pipeline that an outage stops continues with its first unconfirmed message. A
      message is enqueued twice only if the session ended while it was in flight.
   4. A delayed task's key never drops another task with the same id, which is enqueued without a key. A
-     pipeline cannot detect duplicates, so there only a task with a generated id has a key.
+     transaction cannot detect duplicates, so collected messages have no key.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 from kombu.exceptions import OperationalError
 
-from raftcoord import Client, Queue, RaftcoordError
+from raftcoord import Client, Pipeline, Queue, RaftcoordError
 from raftcoord.brokers.clients import raise_outages_as
 from raftcoord.brokers.outages import OUTAGES
 from raftcoord.celery import control, quota
@@ -32,7 +32,6 @@ from raftcoord.celery.messages import (
     can_cancel,
     encode_in_chunks,
     encode_message,
-    has_generated_id,
     is_task,
     put_options,
     task_stub,
@@ -55,7 +54,7 @@ class OutgoingMessage(NamedTuple):
 
     def without_key(self) -> OutgoingMessage:
         options = self.options.copy()
-        del options["key"]
+        options.pop("key", None)
         return self._replace(options=options)
 
     def put(self, timeout: Timeout) -> None:
@@ -69,18 +68,21 @@ class _TaskPipeline:
 
     def __init__(self, client: Client, timeout: Timeout) -> None:
         self._client, self._timeout = client, timeout
-        self._writes = client.pipeline(timeout)
+        self._writes = self._new_pipeline()
         self._unconfirmed: deque[OutgoingMessage] = deque()  # bounded by the pipeline's backlog
         self._confirmed = 0  # the messages of `_writes` that have left `_unconfirmed`
         self._is_resumable, self._is_stopped = is_needed_by_task(client), False
+
+    def _new_pipeline(self) -> Pipeline:
+        writes = self._client.pipeline(self._timeout)
+        writes._backlog.keeps_duplicates = True  # invariant 4
+        return writes
 
     def put(self, messages: list[OutgoingMessage]) -> None:
         for message in messages:
             outlast(self._client, functools.partial(self._resume_and, functools.partial(self._put, message)))
 
     def _put(self, message: OutgoingMessage) -> None:
-        if "key" in message.options and not has_generated_id(message.payload):
-            message = message.without_key()
         self._writes.put(message.queue, message.item, **message.options)
         if self._is_resumable:
             self._unconfirmed.append(message)
@@ -107,7 +109,7 @@ class _TaskPipeline:
 
     def _resume(self) -> None:
         self._forget_confirmed()
-        self._writes, self._confirmed, self._is_stopped = self._client.pipeline(self._timeout), 0, False
+        self._writes, self._confirmed, self._is_stopped = self._new_pipeline(), 0, False
         for message in self._unconfirmed:
             self._writes.put(message.queue, message.item, **message.options)
 
@@ -171,7 +173,7 @@ class _Collector(Publisher):
         self.messages: list[OutgoingMessage] = []
 
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
-        self.messages += messages
+        self.messages += [message.without_key() for message in messages]  # invariant 4
 
 
 _DIRECT_PUBLISHER: Final = Publisher()

@@ -4,12 +4,14 @@ import os
 import signal
 import time
 import uuid
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from celery import Celery, chord, signals, states
+from celery import Celery, chord, group, signals, signature, states
 from celery.exceptions import ChordError, Reject, TaskRevokedError
-from celery_apps import app_at, worker_of
+from celery.schedules import schedule
+from celery_apps import app_at, beat_of, worker_of
 from waiting import eventually
 
 from raftcoord import Queue, aio
@@ -147,7 +149,63 @@ def test_delayed_celery_tasks_may_share_an_id(shop, task_id):
     assert queue_of(shop).qsize() == 2
     with pipeline():
         send()
-    assert queue_of(shop).qsize() == (2 if len(task_id) == 36 else 3)
+    assert queue_of(shop).qsize() == 3
+
+
+@pytest.mark.parametrize("canvas", [group, lambda members: chord(members, signature("do"))])
+def test_frozen_delayed_celery_signatures_can_be_sent_twice(shop, canvas):
+    members = [shop.tasks["do"].s("a").set(countdown=3600) for _ in range(150)]
+    ids = [member.freeze().id for member in members]
+    for _ in range(2):
+        canvas(members).delay()
+    assert sorted(ids_in(queue_of(shop))) == sorted(ids * 2)
+
+
+def test_celery_pipeline_repeats_only_the_delayed_tasks_whose_key_is_taken(shop):
+    ids = [str(uuid.uuid4()), "custom", str(uuid.uuid4())]
+    with pipeline():
+        for task_id in ids * 2:
+            shop.send_task("do", ["a"], countdown=3600, task_id=task_id)
+            shop.send_task("do", ["a"], task_id="now")
+            shop.send_task("do", ["a"], task_id="now")
+    assert sorted(ids_in(queue_of(shop))) == sorted(ids * 2 + ["now"] * 12)
+    assert [item.key for item in queue_of(shop).items() if item.key] == ids
+
+
+def test_celery_pipeline_keeps_repeated_delayed_task_for_full_queue(shop):
+    queue, task_id = queue_of(shop), str(uuid.uuid4())
+    queue.configure(maxsize=1)
+    shop.send_task("do", ["a"], countdown=3600, task_id=task_id)
+    with pipeline():
+        shop.send_task("do", ["a"], countdown=3600, task_id=task_id)
+        queue.configure(maxsize=2)
+    assert ids_in(queue) == [task_id] * 2
+
+
+def test_celery_beat_sends_every_run_of_delayed_entry_with_fixed_id(shop):
+    now = [shop.now()]
+    entry = {
+        "task": "do",
+        "args": ["a"],
+        "schedule": schedule(60, nowfun=lambda: now[0]),
+        "options": {"countdown": 3600, "task_id": "report"},
+    }
+    with beat_of(shop, report=entry) as beat:
+        for _ in range(3):
+            beat.tick()
+            now[0] += timedelta(seconds=60)
+    assert ids_in(queue_of(shop)) == ["report"] * 2
+
+
+def test_celery_retry_is_enqueued_while_task_with_its_id_waits(shop):
+    do = shop.tasks["do"]
+    waiting = do.apply_async(["a"], countdown=3600)
+    do.push_request(id=waiting.id, args=["a"], called_directly=False, delivery_info={})
+    try:
+        do.retry(countdown=3600, throw=False)
+    finally:
+        do.pop_request()
+    assert ids_in(queue_of(shop)) == [waiting.id] * 2
 
 
 def test_revoked_delayed_celery_chord_member_fails_its_chord(shop, tmp_path):

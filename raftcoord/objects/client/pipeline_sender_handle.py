@@ -12,6 +12,8 @@ Invariants:
   3. Nothing is sent after an error.
   4. `add` takes no lock, so other threads may call it, and so may a signal handler that interrupts it. Only
      the event loop removes writes.
+  5. With `keeps_duplicates`, a put whose key is taken is sent again without a key. It follows the other
+     writes of its request, and none of them counts as done before it has taken effect.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class Backlog:
 
     Attributes:
         done: the number of writes that have taken effect.
+        keeps_duplicates: keys only identify items, and never deduplicate them (invariant 5).
     """
 
     def __init__(
@@ -92,6 +95,7 @@ class Backlog:
         self._child_backlogs: dict[int, Backlog] = {}  # by fork generation
         self._writes: deque[Write] = deque()
         self.done = self._added_bytes = self._done_bytes = 0
+        self.keeps_duplicates = False
         self._error: Exception | None = None
         self._sender: asyncio.Task[None] | None = None
         self._is_awake = False  # whether the event loop is going to check `_writes` again
@@ -214,6 +218,7 @@ class Backlog:
         """Send one request. Return False if it was rejected, and must be split or sent in an older format."""
         code, payload = await self._client.request(operation, self._timeout_s or None)
         if not code:
+            await self._resend_duplicates(operation, payload)
             return True
         # After STALE the outcome is unknown, so a resend could apply it twice.
         if not is_alone and code != Code.STALE:
@@ -226,8 +231,22 @@ class Backlog:
             operation = amended
         elif code != Code.FULL:
             first.handle._raise_for_code(code, payload)
-        await first.handle._call(replace(operation, wait=True), self._timeout_s)
+        result = await first.handle._call(replace(operation, wait=True), self._timeout_s)
+        await self._resend_duplicates(operation, result)
         return True
+
+    async def _resend_duplicates(self, operation: Operation[Any], result: Any) -> None:
+        """Send the puts that a request skipped as duplicates again, without their keys (invariant 5)."""
+        if not self.keeps_duplicates:
+            return
+        changes, results = (
+            (operation.changes, result) if isinstance(operation, Commit) else ([operation], [result])
+        )
+        for change, size in zip(changes, results, strict=True):
+            if isinstance(change, Put) and change.key is not None and size == 0:
+                writes = map(self._writes.__getitem__, range(len(self._writes)))
+                write = next(write for write in writes if target_of(write.operation) == target_of(change))
+                await self._send(replace(change, key=None), write, is_alone=True)
 
     def _mark_done(self, count: int) -> None:
         """Remove the first `count` writes, which have taken effect, and wake the waiting callers."""
