@@ -51,6 +51,7 @@ LINGER_S: Final = 0.005
 FLUSH_TIMEOUT_S: Final = 5.0  # an outage must not delay a shutdown; the calls continue in the background
 DEAD_LETTERS: Final = "dead/"  # the prefix of the dead-letter queues
 _REJECTED: Final = "rejected by the worker"
+_RETURNED: Final = "returned unfinished by the worker"
 
 Claim = aio.Claim[Any]
 SettleAction = Callable[[Claim], Coroutine[Any, Any, object]]
@@ -82,10 +83,11 @@ async def return_claim(claim: Claim) -> None:
 
     Only a first delivery counts, which marks the message as redelivered.
     """
-    if claim.deliveries > 1 and (item := claim._batch_item) is not None:
+    item = claim._batch_item
+    if item is not None and (claim.deliveries > 1 or item.is_untouched):
         await claim._end(lambda fence: item.uncounted_requeue(), None)
     else:
-        await requeue_claim(claim)
+        await claim.nack(0, reason=_RETURNED)
 
 
 def check_deliveries_max(count: int | None) -> int | None:
@@ -238,7 +240,7 @@ class Prefetcher:
         """Return whether this is a message's last delivery, and the previous worker may have crashed."""
         if not self._deliveries_max or claim.deliveries < self._deliveries_max:
             return False
-        return claim.last_failure is None or claim.last_failure.message != _REJECTED
+        return claim.last_failure is None or claim.last_failure.message not in (_REJECTED, _RETURNED)
 
     def _free_slots(self) -> int:
         if self._suspect in self._held:

@@ -337,6 +337,18 @@ def test_dramatiq_deployments_do_not_dead_letter_a_message(url):
             assert list(broker.dead_letters()) == []
 
 
+def test_dramatiq_messages_returned_by_a_deployment_are_prefetched_together(url):
+    broker = Broker(url, middleware=[], deliveries_max=2)
+    with contextlib.closing(broker.client):
+        note = dramatiq.actor(lambda: None, actor_name="note", broker=broker)
+        ids = [note.send().message_id for _ in range(3)]
+        for _ in range(3):
+            consumer = broker.consume("default", prefetch=3, timeout=10_000)
+            messages = [message for _ in ids if (message := next(consumer) or next(consumer))]
+            assert [message.message_id for message in messages] == ids
+            consumer.requeue(messages)
+
+
 def test_paused_dramatiq_queue_keeps_its_messages_while_other_queues_run(broker):
     done, queue = [], Queue("queues/default", client=broker.client)
     note = dramatiq.actor(lambda what: done.append(what), actor_name="note", broker=broker)
