@@ -87,7 +87,8 @@ class Broker(dramatiq.Broker):
         middleware: the middleware to use. None selects Dramatiq's defaults.
         session_ttl: how long after a worker crash its messages are redelivered.
         timeout: how long a call keeps trying to reach the cluster.
-        dead_letter_ttl: how long failed messages are retained.
+        dead_letter_ttl: how long failed messages are retained. It does not apply to the messages that
+            `deliveries_max` dead-letters, which never expire.
         deliveries_max: dead-letter a message after this many deliveries that did not finish, as when it
             crashes its worker. Workers store it in their queues. 0 removes the limit, and None keeps it.
     """
