@@ -6,7 +6,8 @@ read barrier, and would run a session's calls one at a time.
 Invariants:
   1. The inner request is authorized, audited and logged like a request on the session's own connection.
   2. The sender must know the session's nonce and have its token, as for attaching.
-  3. A request is refused only after a read barrier, because this replica may have been deposed.
+  3. A request is refused only after a read barrier, because this replica may have been deposed. It waits
+     there as a read, so that refusals cannot delay keepalives.
   4. The inner status is part of the payload, so that SESSION_LOST cannot be taken for the end of the sender's
      own session.
   5. An accepted request renews the session. Its commit proves that this replica still was the leader.
@@ -85,7 +86,9 @@ class SessionRelay:
                 respond, inner, (target.session, inner.packed), principal=principal
             )
         elif not is_current:
-            is_accepted = self._barrier.add(partial(self.handle, is_current=True), connection, outer)
+            is_accepted = self._barrier.add(
+                partial(self.handle, is_current=True), connection, outer, is_read=True
+            )
         elif entry is not None and missing is not None:
             kind: type[Operation[Any]] = type(inner.operation)
             self._authorizer.audit.record_denial(principal, connection.peer, name_of(kind), missing.option)

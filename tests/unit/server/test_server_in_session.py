@@ -20,6 +20,7 @@ from raftcoord.protocol.permissions import ALL_PERMISSIONS, Permissions
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, InSession
 from raftcoord.protocol.values import pack_value
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.server.api import read_barrier
 from raftcoord.server.auth.audit import audit_logger
 from raftcoord.server.replica import ReplicaServer
 
@@ -62,6 +63,16 @@ async def test_relayed_write_renews_the_session_and_wrong_nonce_does_not(server:
         await let_pass(2)
     assert await relay(gateway, owner.session, [9, 0, ADD]) == [Code.OK, LOST]
     assert (await gateway.ask([2, 0, variable.Get(NAME, wait=False)]))[2][0] == pack_value(3)
+
+
+async def test_relayed_refusal_leaves_the_capacity_that_is_reserved_for_keepalives(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner, gateway = await RawClient.with_session(server, nonce=NONCE), await RawClient.with_session(server)
+    monkeypatch.setattr(read_barrier, "READS_PENDING_MAX", 0)
+    assert (await relay(gateway, owner.session, [1, 0, ADD], b"2" * 16))[0] == Code.BUSY
+    assert (await gateway.ask([-1, "keep_alive"]))[1] == Code.OK
+    assert (await relay(gateway, owner.session, [1, 0, ADD]))[1][0] == Code.OK
 
 
 async def test_relayed_close_releases_the_lock_and_keeps_the_senders_session(server: ReplicaServer) -> None:
