@@ -18,7 +18,8 @@ Invariants:
   4. A claim's session outlives its ack or nack, to answer retries, but without the item. A release ends the
      session.
   5. Requests at one gateway attach to a session one after the other, except for `wait/cancel`. Relayed
-     writes do not attach, so they never delay a renewal.
+     writes do not attach, so they never delay a renewal. Renewals are never relayed, because they would
+     queue behind the token's other calls.
   6. A session that `wait/cancel` has cancelled is kept, so that late duplicates of the call have no effect.
   7. While a call is suspended, it keeps the caller's values only in packed form.
 """
@@ -426,7 +427,7 @@ async def _numbered_write(call: WriteCall, once: str, context: Context) -> Struc
     if session.cluster != client.replicas.cluster:
         raise ApiError("session_lost", "the session is from another cluster", may_be_applied=True)
     call.forget_values()
-    code, payload, _, _ = await relay(client, session.session, session.nonce, (sequence, acked, operation))
+    code, payload, *_ = await relay(client, session.session, session.nonce, (sequence, acked, operation))
     if code in (Code.SESSION_LOST, Code.STALE):  # an earlier copy may have taken effect
         raise ApiError("session_lost", may_be_applied=True)
     if code == Code.LIMIT and payload == _SESSION_FULL:
@@ -527,7 +528,7 @@ async def _lease_session(
         raise ApiError("lease_lost", "the lease is from another cluster")
     client = context.client
     try:
-        if (writes or lease.kind is LeaseKind.CLAIM) and client.pool.can_relay:
+        if writes and client.pool.can_relay:
             yield RelayedSession(client, lease.nonce, lease.session)
         else:
             session = CallerSession(client, lease.nonce, lease.session)

@@ -281,13 +281,11 @@ class RelayedSession(CallerSession):
     ) -> Response:
         acked = _CALL_RESPONSES if ends_claim else 0
         client, sent_at = self.client, self._now()
-        connection = client.core.dispatcher.connection
-        code, payload, ttl_ms, self.is_crowded = await relay(
+        code, payload, ttl_ms, self.is_crowded, was_resent = await relay(
             client, self.id, self.nonce, (sequence, acked, operation)
         )
         if code == Code.SESSION_LOST:
-            # On a new connection the request was resent, and its first copy may have ended the session.
-            self.was_sent |= connection is not client.core.dispatcher.connection
+            self.was_sent |= was_resent  # the first copy may have ended the session
             raise SessionEnded
         self.was_sent, self.ttl_s = True, ttl_ms / 1000
         self.valid_until = sent_at + self.ttl_s
@@ -301,10 +299,15 @@ class RelayedSession(CallerSession):
 
 async def relay(
     client: TokenClient, session: int, nonce: bytes, request: tuple[int, int | list[int], Operation[Any]]
-) -> tuple[int, Any, int, bool]:
-    """Run a request in a caller's session, and return the result of `InSession`. Raises ApiError."""
-    code, payload = await client.request(InSession(session, nonce, _encode(request)))
-    return (code, payload, 0, False) if code else payload
+) -> tuple[int, Any, int, bool, bool]:
+    """Run a request in a caller's session. Raises ApiError.
+
+    Returns the fields of the `InSession` result, and whether an earlier copy may have been executed.
+    """
+    operation = InSession(session, nonce, _encode(request))
+    code, payload, was_resent = await client.request_noting_resend(operation)
+    code, payload, ttl_ms, is_crowded = (code, payload, 0, False) if code else payload
+    return code, payload, ttl_ms, is_crowded, was_resent
 
 
 def _key_too_short(granted_ms: int, promised_ms: int) -> ApiError:

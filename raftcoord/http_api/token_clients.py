@@ -97,13 +97,25 @@ class TokenClient:
         try:
             return await self.core.dispatcher.request(operation, None)
         except RaftcoordError as error:
-            failure = from_exception(error)
+            failure = self._failure(operation, error)
+        raise failure
+
+    async def request_noting_resend(self, operation: Operation[Any]) -> tuple[int, Any, bool]:
+        """Like `request`, but also return whether an earlier copy of this write may have been executed."""
+        try:
+            return await self.core.dispatcher.request_noting_resend(operation)
+        except RaftcoordError as error:
+            failure = self._failure(operation, error)
+        raise failure
+
+    def _failure(self, operation: Operation[Any], error: RaftcoordError) -> ApiError:
+        failure = from_exception(error)
         may_be_applied = failure.body.applied != "no" and not operation.is_read
         if self.rejection is not None:
             failure = from_exception(self.rejection)
         elif failure.body.error == "outcome_unknown":
             failure = ApiError("unavailable", failure.body.message)
-        raise failure.after_sending() if may_be_applied else failure
+        return failure.after_sending() if may_be_applied else failure
 
     def supports(self, operation: type[Operation[Any]]) -> bool:
         return (self.core.cluster_version or 0) >= operation.since

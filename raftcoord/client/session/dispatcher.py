@@ -208,6 +208,21 @@ class Dispatcher:
                     raise call.timeout_error(self._timeout_reason, NoAnswer)
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
+    async def request_noting_resend(self, operation: Operation[Any]) -> tuple[int, Any, bool]:
+        """Like `request` with the default timeout, for a write that neither waits nor grants.
+
+        Also returns whether a replica may have executed an earlier copy, whose response was lost.
+        """
+        assert not any((operation.is_read, operation.waits, operation.grants))
+        call = self._start(operation, None, None, False)
+        assert call.future is not None
+        try:
+            code, payload = await call.future
+        except asyncio.CancelledError:
+            self._abandon(call)
+            raise
+        return code, payload, call.sends - call.rejections > 1
+
     async def _on_store_full(
         self,
         handler: StoreFullHandler,
