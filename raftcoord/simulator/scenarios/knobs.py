@@ -36,9 +36,7 @@ from raftcoord.machine import (
 from raftcoord.members import address_book
 from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
-from raftcoord.objects.queue import chunked_deque, groups, options_handle, queue
-from raftcoord.objects.queue import operations as queue_operations
-from raftcoord.objects.queue import state as queues
+from raftcoord.objects.queue import chunked_deque, groups, options, options_handle, queue, serving
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
@@ -94,7 +92,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
     "readers_room_bytes": Bound(reader_quota, "ROOM_BYTES_MIN", (1, 5000)),
-    "retry_delay": Bound(queue_operations, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),
+    "retry_delay": Bound(options, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),
     "snapshot_slice_parts": Bound(snapshot, "_PARTS_PER_SLICE_MAX", (1, 5)),
     "run_block_values": Bound(sorted_list, "BLOCK_VALUES_MAX", (2, 5)),
     "table_new_names": Bound(table, "NEW_NAMES_MAX", (1, 3)),
@@ -122,7 +120,7 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "sequences_of_a_session": Bound(session, "OPEN_SEQUENCES_MAX", (4, 8), (limits,)),
     "waiters_of_an_object": Bound(wait_queue, "WAITERS_PER_OBJECT_MAX", (1, 2), (context, limits)),
     "holds_of_a_session": Bound(context, "HOLDS_PER_SESSION_MAX", (1, 3), (limits,)),
-    "holders_of_an_object": Bound(queues, "HOLDERS_MAX", (1, 2), (locks, limits)),
+    "holders_of_an_object": Bound(serving, "HOLDERS_MAX", (1, 2), (locks, limits)),
     "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),
     "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
     "places_in_several_lines": Bound(groups, "PLACES_MAX", (6, 18), (limits,)),
