@@ -38,6 +38,13 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "echo ": "it is part of the Docker setup",
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
+    **dict.fromkeys(
+        (
+            f"raftcoord queue {command}"
+            for command in ("items jobs", "take-back", "pause", "cancel", "resume")
+        ),
+        "it needs a hung worker; the CLI tests cover it",
+    ),
     "raftcoord auth ": "it applies to a cluster created with 0.1.0",
     "raftcoord token ": "a token would turn on authentication for all later pages; the CLI tests cover it",
     "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
