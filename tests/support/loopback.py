@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import socket
 from collections import deque
 from typing import Final
 
@@ -21,6 +22,15 @@ def free_addresses(count: int) -> list[str]:
     while len(_held) > _HELD_MAX:
         _held.popleft().close()
     return sorted(port.address for port in ports)
+
+
+def has_ipv6_loopback() -> bool:
+    """Whether ::1 can be bound. A container often supports IPv6 sockets, but lacks that address."""
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
 
 
 @atexit.register

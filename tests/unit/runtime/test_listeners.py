@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from loopback import has_ipv6_loopback
 from server_harness import free_address, make_config, serving
 
 from raftcoord.runtime import LoopNetwork, MonotonicClock
@@ -19,7 +20,7 @@ from raftcoord.runtime.network import bind_any_port
 from raftcoord.runtime.tls import NO_FILES, Certificate
 from raftcoord.server.config.settings import ConfigError
 
-pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+pytestmark = pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
 
 
 @pytest.mark.parametrize("host", ["::", "0:0::0"])

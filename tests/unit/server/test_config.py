@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from loopback import has_ipv6_loopback
 from msgspec.structs import replace
 
 from raftcoord.protocol.addresses import parse_address
@@ -512,6 +513,7 @@ def test_data_dir_expands_tilde_and_rejects_ambiguous_paths(
     assert load(text.replace("~", "./~"), tmp_path).config.data_dir == "./~/data-r1"
 
 
+@pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
 def test_listen_port_0_picks_free_port(tmp_path: Path) -> None:
     flags = ["--listen", "127.0.0.1:0", "--ops-listen", "localhost:0", "--peer-listen", "[::1]:0"]
     config = parse([*MINIMAL, *flags], {}).config
