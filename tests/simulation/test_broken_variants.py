@@ -159,6 +159,18 @@ SOON = {  # by profile: the first seed that catches each variant
     "full_disks": {"snapshot_enospc_error_persists": 4, "partial_written_snapshot_not_deleted": 1},
     "late_answers": {"late_read_index_reply_reused": 22},
     "dead_letters": {"dead_letters_lose_their_failures": 1},
+    "job_controls": {
+        "time_limit_never_fires": 1,
+        "extend_ignored": 1,
+        "late_ack_accepted": 1,
+        "take_back_leaves_the_claim": 1,
+        "cancel_leaves_the_item": 1,
+        "reschedule_ignores_the_delay": 1,
+        "pause_ignored": 1,
+        "pause_not_in_snapshots": 8,
+        "claim_deadlines_not_in_snapshots": 1,
+        "replaced_options_forgotten": 1,
+    },
     "many_names": {"emptied_blocks_keep_their_first_name": 1},
     "one_theme": {
         "unprocessed_items_stay_claimed": 1,

@@ -13,7 +13,7 @@ from small_scenarios import calling
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items
+from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
 from raftcoord.protocol.operation import Operation
@@ -28,6 +28,7 @@ from raftcoord.simulator.simulation import simulate
 NOT_HERE = {
     Claim,  # sent only to clusters of version 1
     *(ClaimLabelled, ClaimMany, Items),  # sent only to clusters before version 5
+    ItemsExplained,  # sent only to clusters of version 5
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
     *(Append, CommitWithAppend),  # sent only by the HTTP gateway, and to clusters of version 5
@@ -74,6 +75,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["changes_together"](1),
         PROFILES["reserve_writes"](1),
         PROFILES["dead_letters"](1),
+        PROFILES["job_controls"](1),
         PROFILES["unused_objects"](1),
     ):
         assert simulate(scenario).violation is None

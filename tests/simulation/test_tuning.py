@@ -18,6 +18,7 @@ from raftcoord.simulator.scenarios.knobs import BOUNDS, REPLICA_LIMITS, STORE_BO
 PACKAGES = ("storage", "members", "peers", "raft", "machine", "objects", "server", "client")
 
 _ARGUMENT = "limits an argument, which is rejected immediately: tests/unit/protocol/test_argument_bounds.py"
+_FAILURE_TEXT = "only shortens the description of an exception, which replicas store unread"
 _FORMAT = "readers treat larger values as corrupt or invalid; no writer comes close"
 _PEERS = "limits unauthenticated peers; all peers in a run are replicas: tests/unit/peers/test_peer_link.py"
 _WIRE = "a larger operation fails to decode: tests/unit/protocol/test_protocol_operations.py"
@@ -76,6 +77,13 @@ NOT_DRAWN = {
     "raftcoord.machine.prefix_quotas.UNSETTLED_NAMES_MAX": "the metrics check settles the charges first",
     "raftcoord.server.health.commit_latency.WINDOW_S_MAX": "only affects a warning",
     "raftcoord.machine.tokens.TOKENS_MAX": "no run has that many tokens",
+    "raftcoord.objects.queue.control.REPLACED_MAX": "no run configures that many different values",
+    "raftcoord.objects.queue.summary.PERIODS_MAX": "only limits the accuracy of a reported age",
+    "raftcoord.objects.queue.failure_handle._RELATED_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.failure_handle._RELATED_BYTES_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.failure_handle._MEMBERS_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.failure_handle._NOTES_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.failure_handle._LINE_BYTES_MAX": _FAILURE_TEXT,
     "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "a response value, not a limit",
     "raftcoord.objects.store.operations.PAGE_NAMES_MAX": _WIRE,
     "raftcoord.objects.store.operations.PARTS_MAX": _WIRE,

@@ -43,6 +43,8 @@ from raftcoord.testing.queue_model import Drain, Put, PutMany, QueueModel, Size,
 from raftcoord.testing.world.violation import Violation
 
 DEAD_LETTERS: Final = "dead"
+TIMED: Final = "work4"  # the queue with a time limit
+_TIME_LIMITS_S: Final = (0.1, 0, 0.04, 0.3)  # handles declare the first
 _REPLIES: Final = "replies"  # a queue that expires when it is unused
 _UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
@@ -65,6 +67,7 @@ def _handle(caller: Caller, name: str) -> aio.Queue:
             deliveries_max=deliveries_max or None,
             dead_letter=DEAD_LETTERS if deliveries_max else None,
             unused_ttl=_UNUSED_S if name == _REPLIES else None,
+            time_limit=_TIME_LIMITS_S[0] if name == TIMED else None,
         ),
     )
 
@@ -279,7 +282,63 @@ async def _requeue_dead(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "requeue_dead", None, work)
 
 
-CALLS: Final = (Call("requeue_dead", 1, _requeue_dead),)  # only in the scenario `dead_letters`
+async def _claim_extend(caller: Caller, step: Step, value: str) -> None:
+    """Claim an item, extend its time limit halfway through the job, and acknowledge it."""
+    claim = await _claim(caller, step)
+    if claim is not None:
+        await caller.call(step, "extend", claim.value, claim.extend((None, 0.01, 0.4)[step.count - 1]))
+        await asyncio.sleep(step.hold_ms / 1000)
+        await _end_claim(caller, step, claim, "ack", None)
+
+
+async def _take_back(caller: Caller, step: Step, value: str) -> None:
+    """List the claims, and take back the oldest."""
+    queue = _handle(caller, step.name)
+    listing = await caller.call(step, "claimed", None, queue.claimed(limit=step.count))
+    if succeeded(listing) and listing.result:
+        fence, delay_s = listing.result[0].fence, None if step.count == 1 else step.hold_ms / 1000
+        await caller.call(step, "take_back", fence, queue.take_back(fence, delay=delay_s))
+
+
+async def _cancel(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "cancel_item", None, _handle(caller, step.name).cancel(key=f"key{step.count}"))
+
+
+async def _reschedule(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).reschedule(step.hold_ms / 1000, key=f"key{step.count}")
+    await caller.call(step, "reschedule", None, work)
+
+
+async def _pause(caller: Caller, step: Step, value: str) -> None:
+    """Pause the queue for `step.hold_ms`."""
+    queue = _handle(caller, step.name)
+    await caller.call(step, "pause_queue", None, queue.pause())
+    await asyncio.sleep(step.hold_ms / 1000)
+    await caller.call(step, "resume_queue", None, queue.resume())
+
+
+async def _status(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "queue_status", None, _handle(caller, step.name).status())
+
+
+async def _replace_time_limit(caller: Caller, step: Step, value: str) -> None:
+    """Set the time limit that handles declare, and then replace it. Restarted clients must still run."""
+    queue = caller.objects.new(aio.Queue, step.name)
+    for limit_s in (_TIME_LIMITS_S[0], _TIME_LIMITS_S[step.count]):
+        if not succeeded(await caller.call(step, "time_limit", limit_s, queue.configure(time_limit=limit_s))):
+            return
+
+
+CALLS: Final = (  # only in the scenarios of `directed_queues.py`
+    Call("requeue_dead", 1, _requeue_dead),
+    Call("claim_extend", 1, _claim_extend, waits=True),
+    Call("take_back", 1, _take_back),
+    Call("cancel_item", 1, _cancel),
+    Call("reschedule_item", 1, _reschedule),
+    Call("pause_queue", 1, _pause),
+    Call("queue_status", 1, _status),
+    Call("replace_time_limit", 1, _replace_time_limit),
+)
 
 _THEMES: Final = (
     Theme(

@@ -55,6 +55,18 @@ TOO_MANY_PLACES: Final[OperationResult] = (Code.LIMIT, "too many calls wait for 
 _LONG_AGO: Final = -(2**60)
 
 
+class _AnyTime:
+    """Matches any time. Unlike `ANYTHING` it differs from None, so the end of a delay is a new state."""
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or type(other) is int
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+_ANY_TIME: Final = _AnyTime()
+
+
 class _ContiguousSliceOf:
     """A matcher that equals any contiguous slice of `items`."""
 
@@ -96,13 +108,13 @@ class Queues(ObjectKind):
             return None
         queue = self.table[name]
         items = [
-            self._shown(item, ANYTHING if index >= len(queue.items) else None, item.expires_ms and ANYTHING)
+            self._shown(item, _ANY_TIME if index >= len(queue.items) else None, item.expires_ms and _ANY_TIME)
             for index, item in enumerate(queue.listed)
         ]
         claims = []
         for claim in self._claims_on(queue):
             *item, failure = self._shown(claim.items[0], None, None)
-            times = ANYTHING, claim.deadline_ms and ANYTHING
+            times = ANYTHING, claim.deadline_ms and _ANY_TIME
             claims.append([claim.fence, claim.session, self._worker_of(claim), *times, item, failure])
         return Readable(items, claims, queue.is_paused, dict(queue.options))
 

@@ -35,7 +35,7 @@ from raftcoord.simulator.scenarios.directed_clients import (
 )
 from raftcoord.simulator.scenarios.directed_fenced import paused_holders
 from raftcoord.simulator.scenarios.directed_pipelines import busy_pipelines
-from raftcoord.simulator.scenarios.directed_queues import dead_letters
+from raftcoord.simulator.scenarios.directed_queues import dead_letters, job_controls
 from raftcoord.simulator.scenarios.directed_quota import (
     lost_internal_entries,
     prefix_quotas,
@@ -755,6 +755,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "pipelines": busy_pipelines,
     "paused_holders": paused_holders,
     "dead_letters": dead_letters,
+    "job_controls": job_controls,
     "old_messages": old_messages,
     "looks_at_nobody": stale_reads_during_outage,
     "probes": probes,

@@ -1,29 +1,56 @@
-"""The directed scenario for dead letters. `directed.py` registers it."""
+"""The directed scenarios for dead letters and job controls. `directed.py` registers them."""
 
 from __future__ import annotations
 
+import random
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
+from raftcoord.simulator.kinds.queue import TIMED
 from raftcoord.simulator.scenarios.directed_clients import QUICK
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
 from raftcoord.testing.world.scheduler import seeded_rng
 
-_WEIGHTS = {"put_ranked": 3, "claim_nack": 8, "claim_abandon": 1, "claim_ack": 1, "requeue_dead": 2}
+_FAILURES = {"put_ranked": 3, "claim_nack": 8, "claim_abandon": 1, "claim_ack": 1, "requeue_dead": 2}
+_CONTROLS = {
+    "put_once": 6,
+    "put_work": 3,
+    "take_work": 1,
+    "claim_ack": 3,
+    "claim_nack": 2,
+    "claim_extend": 4,
+    "take_back": 3,
+    "cancel_item": 2,
+    "reschedule_item": 2,
+    "pause_queue": 1,
+    "queue_status": 2,
+    "replace_time_limit": 1,
+}
 
 
 def dead_letters(seed: int) -> Scenario:
     """Items fail, become dead letters and are requeued, while clients and leaders crash."""
-    rng = seeded_rng(seed, "dead_letters")
+    return _with_crashes(seed, seeded_rng(seed, "dead_letters"), "work2", _FAILURES, (0, 0, 20))
 
+
+def job_controls(seed: int) -> Scenario:
+    """Claims time out or are taken back, items are cancelled or rescheduled, and the queue is paused."""
+    return _with_crashes(seed, seeded_rng(seed, "job_controls"), TIMED, _CONTROLS, (0, 20, 70, 250))
+
+
+def _with_crashes(
+    seed: int, rng: random.Random, name: str, weights: Mapping[str, int], holds_ms: tuple[int, ...]
+) -> Scenario:
     def step() -> Step:
         return Step(
-            kind=rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0],
-            name="work2",
+            kind=rng.choices(list(weights), list(weights.values()))[0],
+            name=name,
             think_ms=rng.choice((0, 20, 150)),
             timeout_ms=300,
             cancel_at_answer=rng.random() < 0.1,
             count=rng.randint(1, 3),
-            hold_ms=rng.choice((0, 0, 20)),
+            hold_ms=rng.choice(holds_ms),
         )
 
     def fault(at_ms: int) -> Fault:

@@ -1,11 +1,14 @@
-"""Planted bugs in queues: claims, retries, delays, deduplication keys and options."""
+"""Planted bugs in queues: claims, retries, delays, deduplication keys, options and job controls."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from broken.registry import patched, variant
+from raftcoord.machine.outcome import DONE, OK
 from raftcoord.objects.queue import control, deliveries, items
 from raftcoord.objects.queue.batch_handle import BatchItem
 from raftcoord.objects.queue.groups import Groups
@@ -19,7 +22,7 @@ from raftcoord.objects.queue.items import (
     without_position,
 )
 from raftcoord.objects.queue.key_index import KeyIndex
-from raftcoord.objects.queue.operations import Nack
+from raftcoord.objects.queue.operations import CancelItem, Nack
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
@@ -316,4 +319,115 @@ def puts_count_as_use() -> Iterator[None]:
         return put(self, session, sequence, operation, *items)
 
     with patched(Queues, put=broken):
+        yield
+
+
+# Time limits, cancellation and pausing.
+
+
+@variant
+def time_limit_never_fires() -> Iterator[None]:
+    """A claim lasts as long as its session, although the queue has a time limit."""
+    with patched(Queue, set_claim_deadline=lambda *_: None):
+        yield
+
+
+@variant
+def extend_ignored() -> Iterator[None]:
+    """Extending a claim succeeds, but does not move its deadline."""
+    extend = Queues._extend
+
+    def broken(self: Any, session: Any, sequence: int, operation: Any) -> Any:
+        return extend(self, session, sequence, replace(operation, for_ms=0))
+
+    with patched(Queues, _extend=broken):
+        yield
+
+
+@variant
+def late_ack_accepted() -> Iterator[None]:
+    """Acknowledging a revoked claim succeeds, although its item is redelivered."""
+    ack = Queues._ack
+
+    def broken(self: Any, *arguments: Any) -> Any:
+        result = ack(self, *arguments)
+        return DONE if result == deliveries._REVOKED else result
+
+    with patched(Queues, _ack=broken):
+        yield
+
+
+@variant
+def take_back_leaves_the_claim() -> Iterator[None]:
+    """Taking back a claim succeeds, but the worker keeps the claim."""
+    take_back = Queues._take_back
+
+    def broken(self: Any, *arguments: Any) -> Any:
+        with patched(Queues, revoke=lambda *_: None):
+            return take_back(self, *arguments)
+
+    with patched(Queues, _take_back=broken):
+        yield
+
+
+@variant
+def cancel_leaves_the_item() -> Iterator[None]:
+    """Cancelling an item by its key succeeds, but the item stays in the queue."""
+    change_item = Queues._change_item
+
+    def broken(self: Any, session: Any, sequence: int, operation: Any) -> Any:
+        if isinstance(operation, CancelItem) and operation.name in self.table:
+            return OK, self.table[operation.name].place_of(operation.item) is not None
+        return change_item(self, session, sequence, operation)
+
+    with patched(Queues, _change_item=broken):
+        yield
+
+
+@variant
+def reschedule_ignores_the_delay() -> Iterator[None]:
+    """A rescheduled item is ready immediately."""
+    enqueue = Queues._enqueue_again
+    with patched(Queues, _enqueue_again=lambda self, one, item, place, _: enqueue(self, one, item, place, 0)):
+        yield
+
+
+@variant
+def pause_ignored() -> Iterator[None]:
+    """A queue reports that it is paused, but still grants claims."""
+    with patched(Queues, can_claim=lambda self, one: one.items.length > 0):
+        yield
+
+
+@variant
+def pause_not_in_snapshots() -> Iterator[None]:
+    """A paused queue runs again after a snapshot restore."""
+    restore_settings = Queue.restore_settings
+
+    def broken(one: Queue, options: Any, controls: Any) -> None:
+        restore_settings(one, options, controls)
+        one.is_paused = False
+
+    with patched(Queue, restore_settings=broken):
+        yield
+
+
+@variant
+def claim_deadlines_not_in_snapshots() -> Iterator[None]:
+    """Claims have no time limit after a snapshot restore."""
+    fields = Claim.fields
+    with patched(Claim, fields=lambda claim: fields(replace(claim, deadline_ms=0))):
+        yield
+
+
+@variant
+def replaced_options_forgotten() -> Iterator[None]:
+    """A queue does not remember the values that `configure` replaced, so a restarted worker fails."""
+    configure = Queues._configure
+
+    def broken(self: Any, *arguments: Any) -> Any:
+        with patched(control, REPLACED_OPTIONS_SINCE=self.context.version + 1):
+            return configure(self, *arguments)
+
+    with patched(Queues, _configure=broken):
         yield
