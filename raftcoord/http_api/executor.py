@@ -127,11 +127,14 @@ class Context(Struct, gc=False):
         assert (self.key is None) == (self.key_nonce is None)
         return self.key_nonce or os.urandom(NONCE_BYTES)
 
-    def call_session(self, call: Call) -> CallerSession:
+    def call_session(self, call: Call, *, may_relay: bool = True) -> CallerSession:
         """Return the session that exists only for this call and its retries."""
         nonce, has_key = self.nonce(), self.key is not None
         if isinstance(call, GrantCall):
-            return CallerSession(self.client, nonce, ttl_ms=call.ttl_ms, name=call.holder)
+            # A resent relay can reopen an expired session, so it may repeat a grant but never a write.
+            is_relayed = may_relay and isinstance(call, AcquireCall) and self.client.pool.can_relay
+            kind = RelayedSession if is_relayed else CallerSession
+            return kind(self.client, nonce, ttl_ms=call.ttl_ms, name=call.holder)
         ttl_ms = IDEMPOTENCY_TTL_MS if has_key else WAIT_TTL_MS
         return CallerSession(self.client, nonce, ttl_ms=ttl_ms, name=_CALL_NAME, is_optional=has_key)
 
@@ -387,7 +390,7 @@ async def _cancel_by_key(cancel: WaitCancel, context: Context) -> Struct:
     context.identify(call)
     cancel.forget_values()
     for _ in range(_CANCEL_ATTEMPTS):
-        session = context.call_session(call)
+        session = context.call_session(call, may_relay=False)
         await context.client.capacity.start_short_call()
         try:
             code, payload = await _cancel(session, CANCEL_BY_KEY)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -32,7 +32,7 @@ from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.errors import Code, NotConnected, RaftcoordError
 from raftcoord.protocol.frames import HEADER_BYTES, encode_frame
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, CloseSession, InSession
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, Cancel, CloseSession, InSession
 
 # Sequence numbers in a caller's session. Gateways of different releases must agree on them.
 CALL, CANCEL, UNDO, CLOSE, ACK, NACK, RETURN = range(1, 8)
@@ -93,7 +93,7 @@ class CallerSession:
         self.may_be_open = self.was_sent = self.is_crowded = False
         name = name.encode()[:CLIENT_NAME_BYTES_MAX].decode(errors="ignore")
         self._options = {"nonce": nonce, "ttl_ms": ttl_ms, "name": name}
-        self._ttl_ms, self._is_optional = ttl_ms, is_optional
+        self._ttl_ms, self._name, self._is_optional = ttl_ms, name, is_optional
         self._now = client.runtime.clock.now
         self._link: Link | None = None
         self._wait_result: Response | None = None  # the final response of `CALL`, if it came unasked
@@ -138,16 +138,20 @@ class CallerSession:
 
         Returns WAITING at the time `until`, or when the gateway starts draining.
         """
-        capacity = self.client.capacity
+        capacity, has_attached = self.client.capacity, self._link is not None
         while self._wait_result is None:
             now = self._now()
             if now >= until or capacity.is_draining:
                 return Code.WAITING, None
             interval_s = min(self.ttl_s / KEEP_ALIVES_PER_TTL, KEEP_ALIVE_INTERVAL_MAX_S)
             renew_at = self.valid_until - self.ttl_s + interval_s
-            if self._link is None:  # the result may have been lost with the connection
-                await self._pause()
-                if (response := await self.request(CALL, operation))[0] != Code.WAITING:
+            if self._link is None:  # the call was relayed, or the result may be lost with the connection
+                if has_attached:
+                    await self._pause()
+                has_attached = True
+                if (response := await self._send(CALL, encode_frame([CALL, 0, operation])))[
+                    0
+                ] != Code.WAITING:
                     return response
             elif now >= renew_at:
                 renewal = await self._exchange(_KEEP_ALIVE_ID, _KEEP_ALIVE)
@@ -271,43 +275,71 @@ class CallerSession:
 
 
 class RelayedSession(CallerSession):
-    """An open session whose writes travel on the token's shared connection. Needs cluster version 6.
+    """A session whose writes travel on the token's shared connection. Needs cluster version 6.
 
-    It takes no connection from other requests, so any number of them can use the session at once.
+    It attaches only to wait, cancel or renew, so any number of requests can write in the session at once.
+    Until its id is known, a cancellation is relayed too, so that it cannot overtake the call that opens it.
     """
 
     async def request(
         self, sequence: int, operation: Operation[Any], *, ends_claim: bool = False
     ) -> Response:
-        acked = _CALL_RESPONSES if ends_claim else 0
-        client, sent_at = self.client, self._now()
-        code, payload, ttl_ms, self.is_crowded, was_resent = await relay(
-            client, self.id, self.nonce, (sequence, acked, operation)
-        )
-        if code == Code.SESSION_LOST:
-            self.was_sent |= was_resent  # the first copy may have ended the session
-            raise SessionEnded
-        self.was_sent, self.ttl_s = True, ttl_ms / 1000
-        self.valid_until = sent_at + self.ttl_s
-        return code, payload
+        # A request that waits at another gateway learns of a cancellation only by losing its connection.
+        if self._link is not None or (self.id and isinstance(operation, Cancel)):
+            return await super().request(sequence, operation, ends_claim=ends_claim)
+        request = sequence, _CALL_RESPONSES if ends_claim else 0, operation
+        opening = () if self.id else (self._ttl_ms, self._name)
+        sent_at, self.may_be_open = self._now(), True
+        try:
+            result = await relay(self.client, self.id, self.nonce, request, *opening)
+        except ApiError as error:
+            self.was_sent |= error.body.applied != "no"
+            self.may_be_open = self.was_sent
+            raise (error.after_sending() if self.was_sent else error) from None
+        # If the request was resent, its first copy may have ended the session.
+        self.was_sent |= result.code != Code.SESSION_LOST or result.was_resent
+        if result.code == Code.SESSION_LOST:
+            if self.id:
+                raise SessionEnded
+            return await super().request(sequence, operation, ends_claim=ends_claim)  # a hello tells why
+        self.id, self.ttl_s, self.is_crowded = result.session, result.ttl_ms / 1000, result.is_crowded
+        if result.code != Code.DENIED:  # a denial renews nothing
+            self.valid_until = sent_at + self.ttl_s
+        return result.code, result.payload
 
     async def close(self) -> None:
+        if self._link is not None:
+            await super().close()
+            return
         code, payload = await self.request(CLOSE, CloseSession())
         if code != Code.OK:
             raise from_status(code, payload)
+        self.may_be_open = False
+
+
+class Relayed(NamedTuple):
+    """The result of `InSession`."""
+
+    code: int
+    payload: Any
+    session: int
+    ttl_ms: int
+    is_crowded: bool
+    was_resent: bool  # an earlier copy may have been executed
 
 
 async def relay(
-    client: TokenClient, session: int, nonce: bytes, request: tuple[int, int | list[int], Operation[Any]]
-) -> tuple[int, Any, int, bool, bool]:
-    """Run a request in a caller's session. Raises ApiError.
-
-    Returns the fields of the `InSession` result, and whether an earlier copy may have been executed.
-    """
-    operation = InSession(session, nonce, _encode(request))
+    client: TokenClient,
+    session: int,
+    nonce: bytes,
+    request: tuple[int, int | list[int], Operation[Any]],
+    ttl_ms: int = 0,
+    name: str = "",
+) -> Relayed:
+    """Run a request in a caller's session. Raises ApiError."""
+    operation = InSession(session, nonce, _encode(request), ttl_ms, name)
     code, payload, was_resent = await client.request_noting_resend(operation)
-    code, payload, ttl_ms, is_crowded = (code, payload, 0, False) if code else payload
-    return code, payload, ttl_ms, is_crowded, was_resent
+    return Relayed._make((*((code, payload, session, 0, False) if code else payload), was_resent))
 
 
 def _key_too_short(granted_ms: int, promised_ms: int) -> ApiError:

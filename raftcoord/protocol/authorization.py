@@ -10,10 +10,16 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta
 
-from raftcoord.protocol.operation import Duration, LeaderOperation
+from raftcoord.protocol.operation import Duration, LeaderOperation, Operation
 from raftcoord.protocol.permissions import Permissions
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, Nonce
-from raftcoord.protocol.tokens import NAME_LENGTH_MAX, SEAL_BYTES
+from raftcoord.protocol.sessions import (
+    CLIENT_NAME_BYTES_MAX,
+    SESSION_TTL_MS_MAX,
+    SESSION_TTL_MS_MIN,
+    Nonce,
+    OpenSession,
+)
+from raftcoord.protocol.tokens import ANONYMOUS, NAME_LENGTH_MAX, SEAL_BYTES
 
 ACCESS_KEY: Final = "access"  # key of the authentication mode in the cluster metadata
 SECRETS_MAX: Final = 2  # the old and the new cluster secret, during a rotation
@@ -125,3 +131,10 @@ class ObserveAccess(LeaderOperation[None], tag=200):
     label: ClassVar[str] = "authorization_observe_access"
     since: ClassVar[int] = 3
     for_ms: Duration
+
+
+def open_session_operation(nonce: bytes, ttl_ms: int, client_name: str, principal: str) -> Operation[int]:
+    """Return the operation that opens a session for a token, or for an unauthenticated client."""
+    if principal == ANONYMOUS:
+        return OpenSession(nonce, ttl_ms, client_name)
+    return OpenTokenSession(nonce, ttl_ms, client_name, principal)

@@ -80,9 +80,10 @@ class Return(WriteOperation[int], tag=6):
 
 
 class InSession(Operation[list[Any]], tag=7):
-    """Run a packed request, which must be a write that does not wait, in another session of the same token.
+    """Run a packed write request in another session of the same token. Only the inner request is logged.
 
-    Returns [code, payload, the session's ttl_ms, crowded]. Only the inner request is logged.
+    Session 0 is found by its nonce, or opened with `ttl_ms` and `client_name`. Returns [code, payload,
+    session, ttl_ms, crowded]. After WAITING, attach and resend the inner request to get its result.
     """
 
     label: ClassVar[str] = "session_in_session"
@@ -91,6 +92,8 @@ class InSession(Operation[list[Any]], tag=7):
     session: Counter
     nonce: Nonce
     request: Annotated[bytes, Meta(max_length=FRAME_BYTES_MAX)]
+    ttl_ms: Annotated[int, Meta(ge=0, le=SESSION_TTL_MS_MAX)] = 0
+    client_name: Annotated[str, Meta(max_length=CLIENT_NAME_BYTES_MAX)] = ""
 
 
 class ClientNames(ReadOperation[list[str]], tag=8):

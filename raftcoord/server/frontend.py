@@ -133,7 +133,7 @@ class Frontend:
         self.reads = Reads(engine, machine, self._authorizer, metrics, clock)
         self.admin = self._make_admin()
         self._control = self._make_control(status)
-        requests = self._make_requests()
+        requests = self._make_requests(config)
         self.deferred_watches = requests.deferred_watches
         self._hello = self._make_hello(config, runtime.rng, requests)
         self._leader_services = self._services_in_promotion_order()
@@ -276,7 +276,7 @@ class Frontend:
             authorizer=self._authorizer,
         )
 
-    def _make_requests(self) -> Requests:
+    def _make_requests(self, config: ServerConfig) -> Requests:
         return Requests(
             batcher=self.batcher,
             barrier=self.barrier,
@@ -286,6 +286,7 @@ class Frontend:
             authorizer=self._authorizer,
             reads=self.reads,
             relay=SessionRelay(
+                limits=config.limits,
                 batcher=self.batcher,
                 barrier=self.barrier,
                 machine=self._machine,

@@ -170,7 +170,8 @@ def test_item_for_disconnected_http_caller_counts_no_delivery(gateway, client, n
         lambda: [info.waiting for info in client.names(kind="queue") if info.name == name] == [1]
     )
     # If earlier data from the leader were still unread, the gateway would see the item before the hang-up.
-    gateway.ok("variable/set", {"name": name, "value": 1})
+    for _ in range(20):  # more round trips than the gateway needs to attach to the waiting claim
+        gateway.ok("variable/set", {"name": name, "value": 1})
     with gateway.paused():  # the gateway learns of the hang-up and of the item together
         claim.hang_up()
         queue.put("job")

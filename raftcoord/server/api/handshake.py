@@ -37,12 +37,12 @@ import msgspec
 
 from raftcoord.machine import Machine
 from raftcoord.protocol.authentication import PROVE
-from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.authorization import OpenTokenSession, open_session_operation
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, IDEMPOTENCY_TTL_MS, NONCE_BYTES, OpenSession
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, IDEMPOTENCY_TTL_MS, NONCE_BYTES
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.raft.interface import Engine
@@ -321,9 +321,7 @@ class HelloHandler:
         if connection.is_pooled and options.is_optional:  # it holds nothing, and only deduplicates retries
             ttl_ms_max = max(ttl_ms_max, IDEMPOTENCY_TTL_MS)
         ttl_ms = min(max(requested_ms, limits.session_ttl_ms_min), ttl_ms_max)
-        operation: OpenSession | OpenTokenSession = OpenSession(options.nonce, ttl_ms, options.name)
-        if connection.principal != ANONYMOUS:
-            operation = OpenTokenSession(options.nonce, ttl_ms, options.name, connection.principal)
+        operation = open_session_operation(options.nonce, ttl_ms, options.name, connection.principal)
         command: Command[Any] = Command(0, 0, 0, operation)
         return self._batcher.submit(partial(self._on_session_opened, connection, options.nonce), command)
 

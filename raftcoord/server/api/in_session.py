@@ -11,19 +11,22 @@ Invariants:
   4. The inner status is part of the payload, so that SESSION_LOST cannot be taken for the end of the sender's
      own session.
   5. An accepted request renews the session. Its commit proves that this replica still was the leader.
+  6. A session that cannot be opened is reported as lost. A hello tells the reason.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 from raftcoord.machine import Machine
+from raftcoord.protocol.authorization import open_session_operation
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FrameError
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.permissions import changes_objects
 from raftcoord.protocol.requests import (
+    Command,
     ReceivedRequest,
     Rejection,
     UndecodedRequest,
@@ -33,12 +36,16 @@ from raftcoord.protocol.requests import (
 from raftcoord.protocol.sessions import InSession
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.auth.authorizer import Authorizer
+from raftcoord.server.config.settings import Limits
 from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer, SessionShare
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import TOO_MUCH_WORK, Connection, ConnectionState
 from raftcoord.server.proposals.batcher import Batcher
 
-_NOT_A_WRITE = Rejection(Code.MALFORMED, "the inner request must be a write that does not wait")
+_LOST: Final = int(Code.SESSION_LOST), None, 0, 0, False
+_NOT_A_WRITE: Final = Rejection(Code.MALFORMED, "the inner request must be a write")
+
+_Relayed: TypeAlias = tuple[ReceivedRequest[InSession], ReceivedRequest[Any], int]  # outer, inner, session
 
 
 class SessionRelay:
@@ -47,6 +54,7 @@ class SessionRelay:
     def __init__(
         self,
         *,
+        limits: Limits,
         batcher: Batcher,
         barrier: ReadBarrier,
         machine: Machine,
@@ -54,6 +62,7 @@ class SessionRelay:
         authorizer: Authorizer,
         session_expirer: SessionExpirer,
     ) -> None:
+        self._limits = limits
         self._batcher = batcher
         self._barrier = barrier
         self._machine = machine
@@ -62,42 +71,59 @@ class SessionRelay:
         self._sessions = session_expirer
         self._decode = request_decoder(machine.requests)
 
-    def handle(
-        self, connection: Connection, outer: ReceivedRequest[InSession], *, is_current: bool = False
-    ) -> None:
-        """Propose the inner request, or refuse it.
-
-        Args:
-            is_current: a read barrier has passed since the request arrived.
-        """
-        if connection.state is not ConnectionState.SESSION:
-            return
+    def handle(self, connection: Connection, outer: ReceivedRequest[InSession]) -> None:
+        """Propose the inner request, after opening its session if need be, or refuse it."""
         target, principal = outer.operation, connection.principal
         inner = self._inner_request(target)
         if isinstance(inner, Rejection):
             connection.respond(outer.sequence, *inner)
+        elif target.session or not self._sessions.has_room_for(principal):
+            self._relay(connection, (outer, inner, target.session))
+        else:
+            limits = self._limits
+            requested_ms = target.ttl_ms or limits.session_ttl_ms_default
+            ttl_ms = min(max(requested_ms, limits.session_ttl_ms_min), limits.session_ttl_ms_max)
+            operation = open_session_operation(target.nonce, ttl_ms, target.client_name, principal)
+            on_result = partial(self._on_opened, connection, outer, inner)
+            if not self._batcher.submit(on_result, Command(0, 0, 0, operation), principal=principal):
+                connection.respond(outer.sequence, Code.BUSY, TOO_MUCH_WORK)
+
+    def _on_opened(
+        self,
+        connection: Connection,
+        outer: ReceivedRequest[InSession],
+        inner: ReceivedRequest[Any],
+        sequence: int,
+        code: int,
+        payload: Any,
+    ) -> None:
+        self._relay(connection, (outer, inner, 0 if code else payload))
+
+    def _relay(self, connection: Connection, relayed: _Relayed, *, is_current: bool = False) -> None:
+        """Propose the inner request. `is_current` says that a read barrier has passed since it arrived."""
+        if connection.state is not ConnectionState.SESSION:
             return
-        entry = self._sessions.find_owned(target.session, target.nonce, principal)
+        outer, inner, session = relayed
+        principal = connection.principal
+        entry = self._sessions.find_owned(session, outer.operation.nonce, principal)
         missing = self._authorizer.missing_permission(principal, inner.operation)
+        is_accepted = True
         if entry is not None and missing is None:
             entry.renewed_at = max(entry.renewed_at, connection.last_received_at)
             respond = partial(self._respond, connection, outer.sequence, entry, inner.operation)
-            is_accepted = self._batcher.submit(
-                respond, inner, (target.session, inner.packed), principal=principal
-            )
+            is_accepted = self._batcher.submit(respond, inner, (session, inner.packed), principal=principal)
         elif not is_current:
             is_accepted = self._barrier.add(
-                partial(self.handle, is_current=True), connection, outer, is_read=True
+                partial(self._relay, is_current=True), connection, relayed, is_read=True
             )
         elif entry is not None and missing is not None:
             kind: type[Operation[Any]] = type(inner.operation)
             self._authorizer.audit.record_denial(principal, connection.peer, name_of(kind), missing.option)
             self._metrics.operations[kind, int(Code.DENIED)] += 1
-            connection.respond(outer.sequence, Code.DENIED, missing.message(principal))
-            return
+            denial = int(Code.DENIED), missing.message(principal), session, entry.ttl_ms, False
+            connection.respond(outer.sequence, Code.OK, denial)
         else:
-            connection.respond(outer.sequence, Code.OK, (int(Code.SESSION_LOST), None, 0, False))
-            return
+            connection.respond(outer.sequence, Code.OK, _LOST)
         if not is_accepted:
             connection.respond(outer.sequence, Code.BUSY, TOO_MUCH_WORK)
 
@@ -110,7 +136,7 @@ class SessionRelay:
         except FrameError:
             return _NOT_A_WRITE
         if type(inner) is ReceivedRequest:
-            return inner if inner.operation.is_logged and not inner.operation.waits else _NOT_A_WRITE
+            return inner if inner.operation.is_logged else _NOT_A_WRITE
         if type(inner) is UndecodedRequest:
             return inner.rejection
         is_request = type(inner) is list and len(inner) == 3
@@ -130,4 +156,6 @@ class SessionRelay:
         if audit.all_writes and changes_objects(operation):
             audit.record_write(entry.token, connection.peer, entry.session_id, operation, code)
         is_crowded = not self._sessions.has_room_for(entry.token, SessionShare.UNCROWDED)
-        connection.respond(outer_sequence, Code.OK, (code, payload, entry.ttl_ms, is_crowded))
+        connection.respond(
+            outer_sequence, Code.OK, (code, payload, entry.session_id, entry.ttl_ms, is_crowded)
+        )

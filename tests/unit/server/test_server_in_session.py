@@ -10,23 +10,24 @@ from typing import Any
 import msgspec
 import pytest
 from autojump_loop import let_pass
-from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three
+from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three, session_options
 from token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.permissions import ALL_PERMISSIONS, Permissions
-from raftcoord.protocol.sessions import CloseSession, ExpireSessions, InSession
+from raftcoord.protocol.sessions import SESSION_TTL_MS_MIN, CloseSession, ExpireSessions, InSession
 from raftcoord.protocol.values import pack_value
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.server.api import read_barrier
 from raftcoord.server.auth.audit import audit_logger
+from raftcoord.server.leader import session_expiry
 from raftcoord.server.replica import ReplicaServer
 
 NONCE = b"1" * 16
 ADD = variable.Add(NAME, pack_value(1))
-LOST = [Code.SESSION_LOST, None, 0, False]
+LOST = [Code.SESSION_LOST, None, 0, 0, False]
 encode = msgspec.msgpack.encode
 
 
@@ -45,8 +46,11 @@ async def test_relayed_write_is_deduplicated_with_the_sessions_own_requests(serv
     owner = await RawClient.with_session(server, nonce=NONCE, ttl_ms=7000)
     gateway = await RawClient.with_session(server)
     _, _, result = await owner.ask([1, 0, ADD])
-    assert await relay(gateway, owner.session, [1, 0, ADD]) == [Code.OK, [Code.OK, result, 7000, False]]
-    _, (_, second, _, _) = await relay(gateway, owner.session, [2, 1, ADD])
+    assert await relay(gateway, owner.session, [1, 0, ADD]) == [
+        Code.OK,
+        [Code.OK, result, owner.session, 7000, False],
+    ]
+    _, (_, second, *_) = await relay(gateway, owner.session, [2, 1, ADD])
     assert second[0] == pack_value(2)
     assert await owner.ask([2, 0, ADD]) == [2, Code.OK, second]
     assert (await relay(gateway, owner.session, [1, 0, ADD]))[1][0] == Code.STALE
@@ -82,7 +86,7 @@ async def test_relayed_close_releases_the_lock_and_keeps_the_senders_session(ser
     assert (await gateway.ask([2, 0, lock.Acquire([NAME], wait=False)]))[1] == Code.OK
 
 
-async def test_only_valid_writes_that_do_not_wait_are_relayed(server: ReplicaServer) -> None:
+async def test_only_valid_writes_are_relayed(server: ReplicaServer) -> None:
     owner, gateway = await RawClient.with_session(server, nonce=NONCE), await RawClient.with_session(server)
     for request, code in [
         (b"", Code.MALFORMED),
@@ -90,13 +94,11 @@ async def test_only_valid_writes_that_do_not_wait_are_relayed(server: ReplicaSer
         ([-1, "keep_alive"], Code.MALFORMED),
         ([0, 0, ADD], Code.MALFORMED),
         ([1, 0, variable.Get(NAME, wait=False)], Code.MALFORMED),
-        ([1, 0, lock.Acquire([NAME])], Code.MALFORMED),
         ([1, 0, variable.Set(NAME, bytes(2**20 + 1))], Code.TOO_LARGE),
         ([1, 0, ExpireSessions([owner.session])], Code.UNKNOWN_OPERATION),
         ([1, 0, InSession(owner.session, NONCE, encode([1, 0, ADD]))], Code.UNKNOWN_OPERATION),
     ]:
         assert (await relay(gateway, owner.session, request))[0] == code, request
-    assert await relay(gateway, 0, [1, 0, ADD]) == [Code.OK, LOST]
     observer = await RawClient.observer(server)
     assert (await relay(observer, owner.session, [1, 0, ADD]))[0] == Code.MALFORMED
     assert (await owner.ask([1, 0, ADD]))[2][0] == pack_value(1)
@@ -116,11 +118,40 @@ async def test_relayed_write_needs_the_sessions_token_and_is_authorized_and_audi
     write = [5, 0, variable.Set(NAME, VALUE)]
     assert await relay(writer, nobody.session, write, nonces[nobody.session]) == [Code.OK, LOST]
     assert await relay(nobody, writer.session, write, nonces[writer.session]) == [Code.OK, LOST]
-    assert (await relay(nobody, nobody.session, write, nonces[nobody.session]))[0] == Code.DENIED
+    assert (await relay(nobody, nobody.session, write, nonces[nobody.session]))[1][0] == Code.DENIED
     assert (await relay(writer, writer.session, write, nonces[writer.session]))[1][0] == Code.OK
     denial, written = (record.getMessage() for record in caplog.records if record.name == audit_logger.name)
     assert all(word in denial for word in ("nobody", "variable_set"))
     assert all(word in written for word in ("writer", "variable_set"))
+
+
+async def test_relay_opens_a_session_by_nonce_whose_wait_is_finished_by_attaching(
+    server: ReplicaServer,
+) -> None:
+    gateway = await RawClient.with_session(server)
+    _, _, (fence, _) = await gateway.ask([7, 0, lock.Acquire([NAME])])
+    acquire = [1, 0, lock.Acquire([NAME])]
+    opening = [1, 0, InSession(0, NONCE, encode(acquire), 1, "worker")]
+    _, _, (code, _, session, ttl_ms, _) = first = await gateway.ask(opening)
+    assert (code, ttl_ms >= SESSION_TTL_MS_MIN) == (Code.WAITING, True)
+    assert await gateway.ask(opening) == first
+    await gateway.ask([8, 0, lock.Release(fence)])
+    waiter = await RawClient.connect(server)
+    await waiter.hello("session", session_options(NONCE, session=session))
+    assert (await waiter.ask(acquire))[1] == Code.OK
+
+
+async def test_relay_opens_no_session_beyond_the_tokens_share_or_with_another_tokens_nonce(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = await administrator(server)
+    for name in ("one", "two"):
+        await asked(admin, "token_add", name, KEY, ALL_PERMISSIONS)
+    (one, _), (two, _) = await connected(server, "one"), await connected(server, "two")
+    assert (await relay(one, 0, [1, 0, ADD]))[1][0] == Code.OK
+    assert await relay(two, 0, [1, 0, ADD]) == [Code.OK, LOST]
+    monkeypatch.setattr(session_expiry, "SESSIONS_MAX", 5)
+    assert await relay(one, 0, [1, 0, ADD], b"2" * 16) == [Code.OK, LOST]
 
 
 async def test_relaying_requires_cluster_version_6(tmp_path: Path) -> None:
