@@ -196,13 +196,14 @@ def _ms(seconds: float) -> int:
 class _Lease:
     """A granted lock or claim."""
 
-    def __init__(self, client: HttpObjects, grant: Response) -> None:
+    def __init__(self, client: HttpObjects, grant: Response, *, trusts_validity: bool) -> None:
         self._client, self._text = client, grant.body["lease"]
+        self._trusts_validity = trusts_validity
         self._extend(grant)
 
     def _extend(self, response: Response) -> None:
         valid_s = response.body["valid_ms"] / 1000 * (1 - CLOCK_DRIFT_MAX)
-        self._valid_until = response.sent_at + valid_s if self._client.trusts_validity else 0.0
+        self._valid_until = response.sent_at + valid_s if self._trusts_validity else 0.0
 
     async def _renew(self) -> bool:
         """Renew the lease, and return whether that worked."""
@@ -243,10 +244,18 @@ class _Lease:
 
 
 class _Handle:
-    """A named object."""
+    """A named object.
 
-    def __init__(self, client: HttpObjects, name: str) -> None:
-        self._client, self._name = client, name
+    Args:
+        time_limit: a queue's time limit for claims, which may end a lease within its `valid_ms`.
+    """
+
+    def __init__(self, client: HttpObjects, name: str, time_limit: float = 0.0) -> None:
+        self._client, self._name, self._time_limit = client, name, time_limit
+        self._trusts_validity = client.trusts_validity and not time_limit
+
+    def _lease_of(self, grant: Response) -> _Lease:
+        return _Lease(self._client, grant, trusts_validity=self._trusts_validity)
 
     async def _read(self, route: str) -> dict[str, Any]:
         return (await self._client.call(route, {"name": self._name})).body
@@ -276,7 +285,7 @@ class _Handle:
         finally:
             IS_RETRIED.set(True)
         return _after_cancellation(
-            cancellation, grant, client.trusts_validity and time.monotonic() < lasts_until
+            cancellation, grant, self._trusts_validity and time.monotonic() < lasts_until
         )
 
 
@@ -320,7 +329,7 @@ class _Lock(_Handle):
     async def acquire(self, timeout: float) -> bool:
         response = await self._request_lease("lock/acquire", "held", timeout)
         if response.status == 200:
-            self.fence, self._lease = response.body["fencing_token"], _Lease(self._client, response)
+            self.fence, self._lease = response.body["fencing_token"], self._lease_of(response)
         return response.status == 200
 
     async def release(self) -> None:
@@ -335,7 +344,15 @@ class _Lock(_Handle):
 
 
 class _Queue(_Handle):
-    """A queue without `get`, which the API leaves out because a lost response would lose the item."""
+    """A queue without `get`, which the API leaves out because a lost response would lose the item.
+
+    The options are not sent: the Python clients declare them on the same queue.
+    """
+
+    def __init__(
+        self, client: HttpObjects, name: str, *, time_limit: float = 0.0, retry_delay: float | None = None
+    ) -> None:
+        super().__init__(client, name, time_limit)
 
     async def put(
         self,
@@ -352,23 +369,26 @@ class _Queue(_Handle):
             fields |= {"deduplication_key": str(key), "deduplication_window_ms": _ms(once_for)}
         return bool((await self._write("queue/put", **fields)).body["enqueued"])
 
+    async def cancel(self, *, key: str) -> bool:
+        return bool((await self._write("queue/cancel", deduplication_key=key)).body["cancelled"])
+
     async def qsize(self) -> int:
         return int((await self._read("queue/size"))["size"])
 
     def claim(self, timeout: float) -> _Claim:
-        return _Claim(self._client, self._name, timeout)
+        return _Claim(self._client, self._name, self._time_limit, timeout)
 
 
 class _Claim(_Handle):
-    def __init__(self, client: HttpObjects, name: str, wait_s: float) -> None:
-        super().__init__(client, name)
+    def __init__(self, client: HttpObjects, name: str, time_limit: float, wait_s: float) -> None:
+        super().__init__(client, name, time_limit)
         self._wait_s = wait_s
 
     async def __aenter__(self) -> None:
         response = await self._request_lease("queue/claim", "empty", self._wait_s)
         if response.status != 200:
             raise NotApplied("the queue is empty")
-        self._lease, item = _Lease(self._client, response), response.body
+        self._lease, item = self._lease_of(response), response.body
         self.value, self.deliveries, self.headers = item["value"], item["deliveries"], item["headers"]
 
     async def ack(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.workloads import control
 from jepsen_tests.workloads.labels import LABELLED, check_labels, put_labelled
 from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key, run_check
 from raftcoord.simulator.kinds import queue as checks
@@ -19,18 +20,22 @@ WAIT_S: Final = 0.5
 WORK_S: Final = (0.0, 0.02, 0.3)
 DELAYS_S: Final = (0.0, 0.02, 0.3)
 KEYS: Final = 3
+TIMED_SHARE: Final = 0.2
 FINAL_DRAIN: Final = "drain_finally"
 _DRAINS_MAX: Final = 20
-_REORDERING: Final = LABELLED | {"put_later", "put_once", "drain", "claim", "ack", "nack"}
+_REORDERING: Final = LABELLED | {"put_later", "put_once", "drain", "claim", "ack", "nack", control.CANCEL}
 _FUNCTIONS: Final = _REORDERING | {"put", "take", "qsize", FINAL_DRAIN}
 
 
 class Queue:
-    """Uses some queues with `get` and others with `claim`."""
+    """Uses some queues with `get` and others with `claim`, with or without a time limit."""
 
-    description = "queues with get, and with claim and ack"
+    description = "queues with get, and with claim and ack, time limits and cancellation"
 
     async def step(self, worker: Worker) -> None:
+        if worker.rng.random() < TIMED_SHARE:
+            await _timed_step(worker)
+            return
         claims = worker.rng.random() < 0.4
         key = worker.key("claims", 0.8) if claims else worker.key("queue", 0.6)
         if not worker.take_call_budget(key):
@@ -44,7 +49,7 @@ class Queue:
         elif choice < 0.5:
             await _put(worker, queue, key)
         elif claims:
-            await _claim(worker, queue, key)
+            await _claim(worker, queue, key, WORK_S)
         elif choice < 0.95 and hasattr(queue, "get"):  # the HTTP API has no `get`
             await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=WAIT_S))
         else:
@@ -58,6 +63,7 @@ class Queue:
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         expired = _expired(calls)
+        yield from control.check_time_limit_coverage(calls)
         for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
             last = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
             if not last:
@@ -72,11 +78,14 @@ class Queue:
                 left={key: Counter(last[0].result)},
                 given_back=_possible_redeliveries(key_calls, last[0], calls),
                 expired=expired,
+                dropped=control.possibly_cancelled(key_calls),
                 unrecorded={key: sum(call.f == "take" and _was_killed_in_flight(call) for call in key_calls)},
             )
             findings = [*run_check(key_calls, checks.check_queues, records, known)]
             yield from findings
             yield from check_labels(key_calls)
+            yield from control.check_cancellations(key_calls, last[0])
+            yield from control.check_acks(key_calls)
             if not findings and not any(call.f in _REORDERING for call in key_calls):
                 yield from _check_order(key, key_calls, calls)
 
@@ -90,6 +99,18 @@ async def drain(worker: Worker, queue: Any) -> list[Any]:
             break
         await asyncio.sleep(max(DELAYS_S))
     return items
+
+
+async def _timed_step(worker: Worker) -> None:
+    """Use a queue whose claims have a time limit, and whose items may be cancelled."""
+    key = worker.key(control.TIMED, 2 * TIMED_SHARE)  # a step makes up to two calls
+    if not worker.take_call_budget(key):
+        return
+    queue = await worker.objects.make_handle("Queue", key, **control.TIMED_OPTIONS)
+    if worker.rng.random() < 0.5:
+        await control.put_and_cancel(worker, queue, key)
+    else:
+        await _claim(worker, queue, key, control.TIMED_WORK_S)
 
 
 async def _put(worker: Worker, queue: Any, key: str) -> None:
@@ -113,8 +134,8 @@ async def _put_delayed(worker: Worker, queue: Any, key: str) -> None:
         await worker.call("put_once", key, [value], work)
 
 
-async def _claim(worker: Worker, queue: Any, key: str) -> None:
-    """Claim an item, hold it briefly, then acknowledge or requeue it."""
+async def _claim(worker: Worker, queue: Any, key: str, work_s: Sequence[float]) -> None:
+    """Claim an item, hold it for one of the durations in `work_s`, then acknowledge or requeue it."""
     claims: list[Any] = []
 
     async def take() -> list[Any]:
@@ -128,12 +149,12 @@ async def _claim(worker: Worker, queue: Any, key: str) -> None:
     claimed = await worker.call("claim", key, None, take())
     if not claimed.is_ok:
         return
-    await asyncio.sleep(worker.rng.choice(WORK_S))
+    await asyncio.sleep(worker.rng.choice(work_s))
     value, is_done = claimed.result[0], worker.rng.random() < 0.8
 
     async def settle() -> int:
         if is_done:
-            await worker.objects.invoke(claims[0].ack)
+            await control.acknowledge(worker, claims[0])
         else:
             await worker.objects.invoke(claims[0].nack, worker.rng.choice(DELAYS_S))
         return int(value)

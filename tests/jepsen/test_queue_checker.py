@@ -1,11 +1,18 @@
-"""The queue checker rejects histories that violate priorities, headers or deduplication windows."""
+"""The queue checker rejects histories that violate priorities, deduplication, time limits or cancellation."""
 
 from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from history_builder import History
 
-from jepsen_tests.verdict import INVALID, VALID
+from jepsen_tests.clients.objects import AioObjects
+from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, check_history
+from jepsen_tests.workloads.control import CANCEL, LATE_ACKS_MIN, TIMED, acknowledge
+from raftcoord.protocol.errors import LockLost, NotApplied
 
 
 def _ranked(history: History, value: int, priority: int, at: tuple[float, float]) -> None:
@@ -72,3 +79,90 @@ def test_queue_checker_rejects_altered_item_headers() -> None:
         history = History().call("put_ranked", [1, 5], True)
         history.call("claim", None, [1, 1, {"of": of}]).call("ack", 1, 1)
         assert history.call("drain_finally", None, []).judged("queue") == verdict
+
+
+def _one_item() -> History:
+    return History().call("put_once", [1], True, at=(0, 1))
+
+
+def _violations(history: History, left: list[int]) -> str:
+    """End the history with a final drain, and return the texts of its proven problems."""
+    events = sorted(history.call("drain_finally", None, left).events, key=lambda event: event["time"])
+    return "\n".join(one.text for one in check_history("queue", events).problems if one.is_proven)
+
+
+@pytest.mark.parametrize(("claim_at", "is_valid"), [(1.0, True), (3.5, True), (4.5, False)])
+def test_queue_checker_rejects_delivery_after_cancellation(claim_at: float, is_valid: bool) -> None:
+    history = _one_item().call(CANCEL, 1, 1, at=(3, 4))
+    found = _violations(history.call("claim", None, [1, 1, {}], process=2, at=(claim_at, claim_at + 1)), [])
+    assert not found if is_valid else "a cancelled item was delivered" in found
+
+
+@pytest.mark.parametrize("ack", ["ok", "fail", "info"])
+def test_queue_checker_rejects_ack_of_cancelled_item(ack: str) -> None:
+    history = _one_item().call("claim", None, [1, 1, {}], process=2).call(CANCEL, 1, 1)
+    found = _violations(history.call("ack", 1, 1, process=2, kind=ack), [])
+    assert "a cancelled item was acknowledged" in found if ack == "ok" else not found
+
+
+@pytest.mark.parametrize("cancel", ["ok", "fail", "info"])
+def test_queue_checker_rejects_cancelled_item_in_final_drain(cancel: str) -> None:
+    found = _violations(_one_item().call(CANCEL, 1, 1, process=2, kind=cancel), [1])
+    assert "a cancelled item was still in its queue" in found if cancel == "ok" else not found
+
+
+def test_queue_checker_rejects_cancellation_of_failed_put() -> None:
+    history = History().call("put_once", [1], kind="fail").call(CANCEL, 1, 1)
+    assert "a cancelled item was never put" in _violations(history, [])
+
+
+@pytest.mark.parametrize(("acknowledger", "is_valid"), [(2, False), (3, True)])
+@pytest.mark.parametrize("second_claim_ends_at", [4.0, 9.0])  # before or after the ack
+def test_queue_checker_rejects_ack_after_redelivery(
+    acknowledger: int, is_valid: bool, second_claim_ends_at: float
+) -> None:
+    history = _one_item().call("claim", None, [1, 1, {}], process=2, at=(1, 2))
+    history.call("claim", None, [1, 2, {}], process=3, at=(3, second_claim_ends_at))
+    history.call("ack", 1, 1, process=acknowledger, at=(10, 11) if is_valid else (5, 6))
+    found = _violations(history, [])
+    assert not found if is_valid else "its item was delivered again" in found
+
+
+@pytest.mark.parametrize(
+    ("f", "item", "kind", "error", "is_valid"),
+    [
+        (CANCEL, 1, "ok", "", True),
+        (CANCEL, 1, "info", "OutcomeUnknown: x", True),
+        (CANCEL, 1, "fail", "Refused: the item is not waiting", False),
+        (CANCEL, 2, "info", "OutcomeUnknown: x", False),
+        ("ack", 1, "info", "LockLost: the session ended", True),
+        ("ack", 1, "fail", "NotApplied: timed out", False),
+    ],
+)
+def test_queue_checker_rejects_item_lost_without_cancellation(
+    f: str, item: int, kind: str, error: str, is_valid: bool
+) -> None:
+    history = _one_item().call("claim", None, [1, 1, {}]).call(f, item, item, kind=kind, error=error)
+    found = _violations(history, [])
+    assert not found if is_valid else "[1] were put but are lost" in found
+
+
+@pytest.mark.parametrize(("refused", "verdict"), [(0, UNKNOWN), (1, VALID)])
+def test_queue_run_is_inconclusive_if_no_late_ack_is_refused(refused: int, verdict: str) -> None:
+    history = History()
+    for item in range(LATE_ACKS_MIN):
+        history.call("put_once", [item], True, key=TIMED).call("claim", None, [item, 1, {}], key=TIMED)
+        history.call("ack", item, item, key=TIMED, kind="fail" if item < refused else "ok")
+    assert history.call("drain_finally", None, [*range(refused)], key=TIMED).judged("queue") == verdict
+
+
+@pytest.mark.parametrize(
+    ("text", "raised"), [("a claim timed out or was taken back", NotApplied), ("the session ended", LockLost)]
+)
+def test_only_ack_of_timed_out_claim_is_a_definite_failure(text: str, raised: type[Exception]) -> None:
+    async def ack() -> None:
+        raise LockLost(text)
+
+    worker: Any = SimpleNamespace(objects=AioObjects(None))
+    with pytest.raises(raised):
+        asyncio.run(acknowledge(worker, SimpleNamespace(ack=ack)))
