@@ -30,10 +30,14 @@ REFUSALS = (
     r"give exactly one of `expected_revision` and `expected_value`",
     r"`deduplication_window_ms` needs a `deduplication_key`",
     r"give exactly one of `deduplication_key` and `id`",
-    # Item ids are opaque.
+    # Item ids and sessions are opaque.
     r"invalid item id",
+    r"invalid `once`",
     # OpenAPI cannot make a header depend on the body.
     r"`keep_position` needs an Idempotency-Key header",
+    r"a transaction with a `lease` takes an Idempotency-Key header",
+    r"`once` (cannot be combined with|belongs to the transaction)",
+    r"a write with `once` does not wait",
 )
 
 

@@ -44,6 +44,7 @@ SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 6
 LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
 MASKS = [
     (r"(?<= ago on )\S+@\S+:\d+", "client-ID"),
+    (r"^(queue +)(?:[\d.]+ KiB|\d+)(?=  jobs )", r"\1SIZE"),  # a failure record has the host name and pid
     (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?( [A-Z]+| ?[+-][\d:]+)?", "TIME"),

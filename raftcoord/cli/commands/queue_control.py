@@ -57,7 +57,8 @@ def take_back(name: str, fences: tuple[int, ...], delay: float | None) -> None:
     it back with a --delay, then cancel it.
 
     The worker can no longer acknowledge the item. A command run by `raftcoord queue claim` is terminated, but
-    other workers are not interrupted: restart a worker that stays hung.
+    other workers are not interrupted: restart a worker that stays hung. A Python worker that wakes up gets
+    LockLost.
 
     Exits with 1 if a claim has already ended.
     """

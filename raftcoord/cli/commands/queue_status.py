@@ -136,7 +136,7 @@ def _headline(state: QueueStatus) -> str:
     if state.claimed:
         return "Active: workers are processing items."
     if state.ready and not state.idle_consumers:
-        return "No consumers: items are ready, but no worker is reading the queue."
+        return "No consumers: items are ready, but no worker is reading. Start one, or restart any that hang."
     return "Idle: no item is being processed."
 
 

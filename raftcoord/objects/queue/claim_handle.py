@@ -417,7 +417,7 @@ class Claim(LeaseHandle, Generic[T]):
         if code == Code.NOT_HOLDER and payload == REVOKED:
             raise LockLost(
                 f"a claim of {self._what} timed out or was taken back, so its delivery counts as failed; "
-                "a long job can call `claim.extend()`"
+                "catch LockLost to keep the worker running, and extend a long job's claim before its limit"
             )
         if code not in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):  # `call_newest` tries an older variant
             self.last_error_code = code
