@@ -437,7 +437,7 @@ def test_cli_end_session_accepts_only_an_unambiguous_name(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
     command, lost = ["--address", cluster.address, "end-session", "twin"], threading.Event()
-    assert run(command) == 1
+    assert run(command) == 2
     assert "found no session named 'twin'" in capfd.readouterr().err
     with Client(cluster.address, name="twin", set_as_default=False) as first:
         with Client(cluster.address, name="twin", set_as_default=False):

@@ -236,15 +236,15 @@ def end_session(session: str) -> None:
 
 
 async def _session_named(name: str, viewer: Viewer) -> int:
-    """Return the only session with this client name. Raises CommandError."""
+    """Return the only session with this client name. Raises CommandError or UsageError."""
     sessions = await viewer.sessions()
     ids = [each.session_id for each in sessions if each.name == name]
     if len(sessions) >= SESSIONS_LISTED:
         raise CommandError(
             f"cannot look up a name among {SESSIONS_LISTED:,} or more sessions: pass a session id"
         )
-    if not ids:
-        raise CommandError(
+    if not ids:  # exit code 2, which earlier releases return for anything but a number
+        raise click.UsageError(
             f"found no session named {name!r}; `raftcoord lock --status NAME` shows a holder's session id"
         )
     if len(ids) > 1:

@@ -34,6 +34,8 @@ def check_request(
     if queue is None and kind.is_full:
         return TOO_MANY_OBJECTS
     options = NO_OPTIONS if queue is None else queue.options
+    if declared is None and not options.maxsize:
+        return None
     return _check_options(queue, options, declared, count, kind.context.version)
 
 

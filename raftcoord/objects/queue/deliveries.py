@@ -50,10 +50,10 @@ class QueueDeliveries(QueueServing):
         if claim is None:
             return self._not_holder(operation.name, operation.fence)
         queue = self.table[operation.name]
-        queue.progress_ms, queue.claim_ended_ms = self.context.now_ms, 0
+        queue.progress_ms = self.context.now_ms
         if queue.dedup:
             self.finish_dedup_keys(queue, (claim.content,))
-        self.serve(operation.name)
+        self._serve_and_drop(queue)
         return DONE
 
     def _nack(self, session: Session, sequence: int, operation: Nack) -> Result:
@@ -141,7 +141,6 @@ class QueueDeliveries(QueueServing):
         self.context.touch(queue)
         claim = queue.claims.pop(fence)
         self.context.grow(queue, -claim.stored_bytes)
-        queue.claim_ended_ms = self.context.now_ms
         if claim.deadline_ms and queue.time_limits:
             queue.time_limits.discard((claim.deadline_ms, fence))
             self.set_deadline(queue)
@@ -155,6 +154,7 @@ class QueueDeliveries(QueueServing):
             must requeue the item. The result is also None if the dead-letter queue cannot be created, since
             the item would otherwise be lost.
         """
+        queue.failed_ms = self.context.now_ms  # every failed delivery comes here
         if not queue.options.is_last_delivery(claim.deliveries):
             return None
         name = queue.options.dead_letters

@@ -78,7 +78,7 @@ class Queue(Struct, eq=False):
     arrived_ms: int = 0
     arrivals: Sequence[tuple[int, dict[int, int], int]] = ()
     progress_ms: int = 0
-    claim_ended_ms: int = 0
+    failed_ms: int = 0
 
     def fields(self) -> list[Any]:
         """Return the snapshot encoding."""

@@ -61,9 +61,10 @@ class QueueServing(QueueStorage):
 
     def _claim_result(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
         fence, claim = self.grant_claim(queue, session, sequence)
-        result = [fence, claim.content.value, claim.deliveries]
+        item = claim.content
+        result = [fence, item.value, item.deliveries]
         if isinstance(operation, ClaimExplained):
-            return [*result, claim.headers, *failures.reported(claim.content, self.context)]
+            return [*result, claim.headers, *failures.reported(item, self.context)]
         return [*result, claim.headers] if isinstance(operation, ClaimLabelled) else result
 
     @staticmethod
@@ -81,12 +82,11 @@ class QueueServing(QueueStorage):
         (item,), position = self.take(queue, 1)
         claim = Claim.from_item(session.id, sequence, queue.last_number, item, position)
         fence = self.context.add_hold(session, self, queue.name)
-        now_ms = self.context.now_ms
-        if not queue.claims and now_ms - queue.claim_ended_ms >= summary.STALLED_MS:
-            queue.progress_ms = now_ms
+        if not queue.claims and self.context.now_ms - queue.failed_ms >= summary.STALLED_MS:
+            queue.progress_ms = self.context.now_ms  # an idle queue was not stalled
         queue.claims[fence] = claim
         if queue.options.time_limit_ms:
-            queue.set_claim_deadline(fence, claim, now_ms + queue.options.time_limit_ms)
+            queue.set_claim_deadline(fence, claim, self.context.now_ms + queue.options.time_limit_ms)
             self.set_deadline(queue)
         self.context.grow(queue, claim.stored_bytes)
         return fence, claim

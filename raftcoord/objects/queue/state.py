@@ -171,10 +171,10 @@ class Queues(QueueControl):
         return result
 
     def _claim_from(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> Result:
+        if not queue.getters and self.can_claim(queue):
+            return OK, self._claim_result(queue, session, sequence, operation)
         if self.has_too_many_claims(queue):
             return _TOO_MANY_CLAIMS
-        if not queue.getters and queue.items and not queue.is_paused:
-            return OK, self._claim_result(queue, session, sequence, operation)
         if not operation.wait:
             return _EMPTY
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
