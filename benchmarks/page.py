@@ -111,13 +111,7 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "stored-keys": (("stored-keys",), partial(_pairs, "median")),
     "celery": (("celery",), partial(_pairs, "median")),
     "objects": (("objects",), _objects),
-    "steps": (("steps",), partial(_plain, "longest step")),
-    "requests": (("requests",), partial(_plain, "longest step, by request")),
-    "windows": (("windows",), partial(_plain, "longest turn, by request")),
     "noisy-neighbor": (("noisy-neighbor",), partial(_pairs, "p99 latency beside")),
-    "outage-recovery": (("outage-recovery",), partial(_plain, "time until all clients have written")),
-    "floods": (("floods",), partial(_pairs, "p99 write latency")),
-    "schedules": (("schedules",), partial(_plain, "figure")),
     "dask-calls": (("calls",), partial(_pairs, "median latency")),
 }
 

@@ -60,7 +60,7 @@ def text_of(pages: Sequence[Path]) -> str:
 
 
 def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
-    sections = ("failover", "http", "calls", "growth", "floods", "steps")
+    sections = ("failover", "http", "calls", "growth", "noisy-neighbor")
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
         for each in sections
@@ -99,9 +99,10 @@ def test_benchmarks_page_plot_link_resolves() -> None:
 
 
 def test_benchmark_results_update_table_on_secondary_page(tmp_path: Path, copies: list[Path]) -> None:
-    step = Figure(name="a step", unit="ms", section="steps", values=(3,))
-    page.write([saved(tmp_path / "a", 1, step)], copies)
-    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False]
+    etcd = {"etcd": Series(values=(6,))}
+    load = Figure(name="a load", unit="ms", section="noisy-neighbor", values=(3,), others=etcd)
+    page.write([saved(tmp_path / "a", 1, load)], copies)
+    assert ["| a load | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False]
 
 
 def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path, copies: list[Path]) -> None:
