@@ -10,7 +10,7 @@ INSTALL := $(PIP) install --constraint tests/constraints.txt
 TEST_ARGS ?=
 HYPOTHESIS_SEED ?= 0
 PYTEST := $(BIN)/python -m pytest --hypothesis-seed=$(HYPOTHESIS_SEED)
-RULES := tests/unit/test_architecture.py tests/unit/test_generate_sync.py
+RULES := tests/repository/test_architecture.py tests/repository/test_generate_sync.py
 IN_PARALLEL := --numprocesses logical --dist loadgroup --no-loadscope-reorder $(RULES:%=--ignore=%)
 BENCH_ARGS ?=
 SEEDS ?= 300
@@ -34,7 +34,7 @@ check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcr
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
 unit-tests: $(VENV)/.installed
-	$(PYTEST) --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility
+	$(PYTEST) --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility tests/repository
 
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(PYTEST) $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
@@ -45,19 +45,19 @@ test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
 
 test-previous: $(VENV)/.installed $(VENV)/.installed-schemathesis ## Run the previous release's own tests on this package, and list what differs (TEST_ARGS selects)
-	$(BIN)/python tests/compatibility/previous_release.py $(TEST_ARGS)
+	$(BIN)/python -m tests.compatibility.previous_release $(TEST_ARGS)
 
 test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests with the race detector on a real gateway
 	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
 	cd examples/http/go && go vet ./...
-	cd clients/go && go vet ./... && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py go test -race -count=1 .
+	cd clients/go && go vet ./... && "$(abspath $(BIN))/python" -m tests.support.with_gateway go test -race -count=1 .
 
 test-go-latest: $(VENV)/.installed build/go ## Check the Go client on the newest Go; needs micromamba
 	cd clients/go && export PATH="$(CURDIR)/build/go/bin:$$PATH" CGO_ENABLED=0 && go version && go vet ./... && \
-		"$(abspath $(BIN))/python" ../../tests/support/with_gateway.py go test -count=1 .
+		"$(abspath $(BIN))/python" -m tests.support.with_gateway go test -count=1 .
 
 test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the TypeScript client: Prettier, ESLint, tsc --strict, and its tests
-	cd clients/typescript && npm run lint && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py npm test
+	cd clients/typescript && npm run lint && "$(abspath $(BIN))/python" -m tests.support.with_gateway npm test
 
 test-kubernetes: $(VENV)/.installed build/kubernetes ## Install and upgrade the Helm chart on a real API server; needs micromamba
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" RAFTCOORD_TEST_KUBERNETES=1 $(BIN)/pytest tests/chart/test_chart_api_server.py
@@ -81,7 +81,7 @@ release: $(VENV)/.installed clients/typescript/node_modules ## Check versions, t
 	@$(BIN)/python tools/release.py
 
 record-release: $(VENV)/.installed ## Record the formats and interfaces of a newly published release in tests/compatibility
-	$(BIN)/python tests/compatibility/record_release.py
+	$(BIN)/python -m tests.compatibility.record_release
 
 pins: $(VENV)/.created ## Update the pinned dependencies of the container image and of the tests
 	.ci/pins $(BIN)/python $(VENV)/package
@@ -90,10 +90,10 @@ simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and al
 	$(BIN)/raftcoord-sim --seeds $(SEEDS) --twice 20 --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
 
 disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
-	PYTHONPATH=tests/disk_faults:tests/support $(BIN)/python -m disk_sweep $(SWEEP_ARGS)
+	$(BIN)/python -m tests.disk_faults.disk_sweep $(SWEEP_ARGS)
 
 dask-lifecycle: $(VENV)/.installed ## Compare with Dask's own objects through scaling, restarts and crashes (LIFECYCLE_ARGS="--seeds 3")
-	PYTHONPATH=tests/support $(BIN)/python tests/dask/lifecycle.py $(LIFECYCLE_ARGS)
+	$(BIN)/python -m tests.dask.lifecycle $(LIFECYCLE_ARGS)
 
 gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1 GiB, and 50 s waits through proxies
 	RAFTCOORD_TEST_FULL_SIZE=1 $(BIN)/pytest -s tests/http_api/test_http_memory.py tests/http_api/test_http_proxies.py
@@ -102,7 +102,7 @@ jepsen: $(VENV)/.installed ## Jepsen-style suite: 25 runs of about 50 s on real 
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
 
 model-check: $(VENV)/.created ## Model-check the recovery design at larger bounds than the slow tests; needs Spin and gcc
-	$(BIN)/python tests/model/searches.py --deep
+	$(BIN)/python -m tests.model.searches --deep
 
 mutate: $(VENV)/.installed ## Mutation testing (MUTATE_ARGS="--changed main" covers only your change)
 	PYTHONPATH=tools $(BIN)/python -m mutation $(MUTATE_ARGS)

@@ -7,12 +7,10 @@ depend on, and anything that a client loses in the few milliseconds between two 
 
 from __future__ import annotations
 
-import sys
 from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from typing import Final
 
-from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.releases import PUBLISHED
 from jepsen_tests.settings import NO_IDEMPOTENCY_KEYS, Settings
 
@@ -57,6 +55,5 @@ def plant_bug(name: str) -> AbstractContextManager[None]:
     """Return a context manager that plants a bug from tests/simulation/broken, or none if `name` is empty."""
     if name in ("", NO_IDEMPOTENCY_KEYS, *PUBLISHED):  # the HTTP client and the runner handle these
         return nullcontext()
-    sys.path.insert(0, str(ROOT / "tests" / "simulation"))
-    patch: AbstractContextManager[None] = import_module("broken").VARIANTS[name].apply()
+    patch: AbstractContextManager[None] = import_module("tests.simulation.broken").VARIANTS[name].apply()
     return patch

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from jepsen_tests.hosts.replica import ROOT
 from raftcoord import Client
@@ -16,6 +15,7 @@ from raftcoord.protocol.values import pack_name, pack_value
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 NEXT_RELEASE: Final = "--next-release"  # an option of `hosts/launcher.py`
+_NEXT_RELEASE_MODULE: Final = "tests.integration.next_release"
 PUBLISHED: Final = {  # oldest first
     "0.1.0": "d775e5939333b322016d91706570721d1f639a0c",
     "0.2.0": "8725c7db4ec4446d9a4e57df2ff144c8610c8f90",
@@ -44,7 +44,7 @@ def unpack(release: str, directory: Path, path: str = "raftcoord") -> Path:
 
 def next_machine() -> Machine:
     """Return an empty state machine of the future release, which extends the current one."""
-    machine: Machine = _module("next_release").next_machine()
+    machine: Machine = import_module(_NEXT_RELEASE_MODULE).next_machine()
     return machine
 
 
@@ -54,17 +54,10 @@ def call_new_operation(address: str) -> Code:
     Raises:
         OSError: there was no response.
     """
-    operation = _module("next_release").Exchange(pack_name("news"), pack_value(1))
+    operation = import_module(_NEXT_RELEASE_MODULE).Exchange(pack_name("news"), pack_value(1))
     try:
         with Client(address, set_as_default=False) as client:
             code, _ = client.run(client.aio.request(operation, RESPONSE_TIMEOUT_S))
     except RaftcoordError as error:
         raise OSError(str(error)) from error
     return Code(code)
-
-
-def _module(name: str) -> Any:
-    directory = str(ROOT / "tests" / "integration")
-    if directory not in sys.path:
-        sys.path.insert(0, directory)
-    return import_module(name)

@@ -1,4 +1,4 @@
-"""Configuration shared by all tests: Hypothesis profiles, timeouts, the `slow` mark and parallel scheduling.
+"""Configuration shared by all tests: Hypothesis profiles, timeouts and parallel scheduling.
 
 `pytest tests/transcripts --rewrite` regenerates the transcripts from the state machine's current results.
 Review the diff afterwards.
@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-import strict_run
 from _pytest.runner import runtestprotocol
-from neutral_environment import neutralize_environment
 
 from raftcoord.client import client
 from raftcoord.client.leaks import unclosed_clients
 from raftcoord.local.ports import ReservedPort
 from raftcoord.sync import client as sync_client
+from tests.support import strict_run
+from tests.support.neutral_environment import neutralize_environment
 
 # Suites that start clusters of real processes. Each runs serially on one worker, so that few clusters are up
 # at a time. They are scheduled first, longest first; all other tests fill the remaining time file by file.
@@ -30,68 +30,8 @@ WITH_PROCESSES: Final = ("integration", "manual", "hosts", "dask", "jepsen", "ht
 # `integration` alone would keep one worker busy after the others finish, so it is split in two at this file.
 SECOND_HALF: Final = "test_first_release.py"
 
-# Directories and files that get the `slow` mark: `make test` leaves them out, and `make test-all` adds them.
-SLOW: Final = frozenset(
-    {
-        "chaos",
-        "conformance",
-        "dask",
-        "disk_faults",
-        "hosts",
-        "http_api",
-        "integration",
-        "jepsen",
-        "manual",
-        "model",
-        "mutation",
-        "simulation",
-        "property/test_backup_fuzz.py",
-        "property/test_large_store.py",
-        "property/test_machine_fuzz.py",
-        "property/test_machine_model.py",
-        "property/test_machine_snapshots.py",
-        "unit/admin/test_admin_clusters.py",
-        "unit/admin/test_discovery.py",
-        "unit/admin/test_printed_advice.py",
-        "unit/client/test_client_balancer.py",
-        "unit/client/test_client_interrupted.py",
-        "unit/client/test_client_pipelines.py",
-        "unit/client/test_client_standby.py",
-        "unit/machine/test_machine_transactions.py",
-        "unit/members/test_split_brain.py",
-        "unit/server/test_request_costs.py",
-        "unit/server/test_server_quota.py",
-        "unit/tools/test_alerts.py",
-    }
-)
-# Files in those directories that `make test` does run: the main paths on real processes and in simulation.
-QUICK: Final = frozenset(
-    {
-        "http_api/test_http_limits.py",
-        "http_api/test_http_operations.py",
-        "http_api/test_http_routes.py",
-        "http_api/test_openapi.py",
-        "integration/test_celery_transport.py",
-        "integration/test_cli_coordination.py",
-        "integration/test_cli_objects.py",
-        "integration/test_client_basics.py",
-        "integration/test_client_namespaces.py",
-        "integration/test_client_objects.py",
-        "integration/test_client_typed_objects.py",
-        "integration/test_demo.py",
-        "integration/test_dramatiq_broker.py",
-        "integration/test_faults.py",
-        "integration/test_pipelines.py",
-        "integration/test_queue_groups.py",
-        "integration/test_recipes.py",
-        "integration/test_transactions.py",
-        "simulation/test_history_checks.py",
-        "simulation/test_oracle.py",
-        "simulation/test_raft_checks.py",
-        "simulation/test_simulation_runs.py",
-        "simulation/test_tuning.py",
-    }
-)
+# `make package` and `make test-kubernetes` name these tests, and install the tools that they need.
+collect_ignore = ["chart"]
 
 # A test that hangs fails after this long, with the stacks of all threads, and its fixtures clean up. No test
 # comes close, even on a busy machine. If the signal does not end it, `faulthandler_exit_on_timeout` does.
@@ -153,12 +93,6 @@ def group_of(path: Path) -> tuple[str, str]:
     return suite, file
 
 
-@functools.cache
-def is_slow(path: Path) -> bool:
-    file = path.relative_to(Path(__file__).parent)
-    return file.as_posix() not in QUICK and (file.parts[0] in SLOW or file.as_posix() in SLOW)
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """Tear down shared clusters after the last test of a suite, because idle replicas use CPU too."""
@@ -171,10 +105,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     return True
 
 
-@pytest.hookimpl(tryfirst=True)  # `-m` must see the marks
+@pytest.hookimpl(tryfirst=True)  # xdist must see the groups
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    missing = [name for name in SLOW | QUICK if not Path(__file__).parent.joinpath(name).exists()]
-    assert not missing, f"SLOW or QUICK in tests/conftest.py names files that do not exist: {missing}"
     order = {suite: place for place, suite in enumerate(WITH_PROCESSES)}
     items.sort(key=lambda item: order.get(suite_of(item), len(order)))
     has_limit = config.pluginmanager.hasplugin("timeout")  # the mutation tester has its own timeouts
@@ -182,8 +114,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if has_limit and item.get_closest_marker("timeout") is None:
             # The signal method lets fixtures clean up and the other tests continue.
             item.add_marker(pytest.mark.timeout(LIMIT_S, method="signal"))
-        if is_slow(item.path):
-            item.add_marker(pytest.mark.slow)
         suite, file = group_of(item.path)
         half = "-2" if suite == "integration" and file >= SECOND_HALF else ""
         item.add_marker(pytest.mark.xdist_group(suite + half if suite in WITH_PROCESSES else file))

@@ -174,8 +174,7 @@ def at_work(address: str) -> Iterator[None]:
 
 def take() -> bytes:
     """Take a new screenshot and return it as a PNG."""
-    sys.path.insert(0, str(ROOT / "tests/integration"))
-    from browser import CHROMIUM, Browser
+    from tests.integration.browser import CHROMIUM, Browser
 
     if CHROMIUM is None:
         raise SystemExit("Chromium was not found: install it to take the screenshot")

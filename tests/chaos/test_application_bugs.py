@@ -13,6 +13,8 @@ import pytest
 
 from raftcoord import Client, Election, Lock, LockLost, Pub, Queue, Sub, Variable, aio
 
+pytestmark = pytest.mark.slow
+
 ORDERS: Final = 8
 STEPS: Final = 3
 TTL: Final = "2s"

@@ -17,6 +17,8 @@ import pytest
 
 from raftcoord import Client, Election, Lock, Queue, Variable
 
+pytestmark = pytest.mark.slow
+
 ORDERS: Final = [0, 1, 2]
 TTL: Final = "2s"
 

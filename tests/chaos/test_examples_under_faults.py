@@ -14,6 +14,8 @@ import pytest
 
 from raftcoord import Client, Queue, Schedule, Variable
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 TTL = "2s"
 

@@ -11,6 +11,8 @@ import pytest
 
 from raftcoord.testing.chaos.report import TimelineEvent, abridge
 
+pytestmark = pytest.mark.slow
+
 FAILING = Path(__file__).with_name("failing.py")
 
 

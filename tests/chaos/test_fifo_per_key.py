@@ -12,6 +12,8 @@ from fifo_per_key import Item, KeyedQueue
 
 from raftcoord import CallTimeout, Client, Lock, Queue, ValueTooLarge, get_client
 
+pytestmark = pytest.mark.slow
+
 NAME = "events"
 TTL = "2s"
 ITEMS = [("a", 0), ("a", 1), ("b", 0), ("a", 2), ("b", 1), ("b", 2)]

@@ -23,7 +23,7 @@ import pytest
 from raftcoord import Client, Queue, Variable, aio
 from raftcoord.simulator.faults.tokens import token_of
 
-pytestmark = pytest.mark.raftcoord_seeds(2)
+pytestmark = [pytest.mark.slow, pytest.mark.raftcoord_seeds(2)]
 LONG_S = 50
 
 

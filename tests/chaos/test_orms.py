@@ -13,7 +13,7 @@ from django.db.utils import ConnectionHandler
 
 from raftcoord import Variable
 
-pytestmark = pytest.mark.raftcoord_seeds(0)
+pytestmark = [pytest.mark.slow, pytest.mark.raftcoord_seeds(0)]
 
 
 @contextmanager

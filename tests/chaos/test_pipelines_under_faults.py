@@ -11,6 +11,8 @@ import pytest
 
 from raftcoord import Client, Queue, Variable, aio
 
+pytestmark = pytest.mark.slow
+
 STEPS: Final = 60
 known: Final[dict[str, int]] = {}  # by attempt: the number of writes reported as applied
 

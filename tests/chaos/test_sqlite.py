@@ -14,7 +14,7 @@ import pytest
 from raftcoord import Client, Variable
 from raftcoord.testing.chaos.points import COMMIT, InjectionPoints
 
-pytestmark = pytest.mark.raftcoord_seeds(1)
+pytestmark = [pytest.mark.slow, pytest.mark.raftcoord_seeds(1)]
 BUGGY = pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
 DEBIT, CREDIT = "UPDATE accounts SET a = a - 1", "UPDATE accounts SET b = b + 1"
 

@@ -7,6 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 VACUOUS = Path(__file__).with_name("vacuous.py")
 WARNINGS = [
     "the test never calls `run`",

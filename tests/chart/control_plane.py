@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from loopback import free_addresses
-from waiting import eventually
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
 
 CONTROLLERS: Final = (
     "deployment,garbagecollector,persistentvolume-binder,replicaset,serviceaccount,statefulset"

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import pytest
 import yaml
-from control_plane import WAIT_S, ControlPlane, control_plane
-from waiting import eventually
 
 from jepsen_tests.releases import PUBLISHED
+from tests.chart.control_plane import WAIT_S, ControlPlane, control_plane
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.skipif("RAFTCOORD_TEST_KUBERNETES" not in os.environ, reason="make test-kubernetes")
 

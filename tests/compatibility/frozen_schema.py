@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
-from public_surface import optional_module
 
 from raftcoord import protocol
 from raftcoord.protocol import extensions
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
+from tests.compatibility.public_surface import optional_module
 
 CONSTRAINTS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "values")
 RECORDS: Final = {  # the records on the wire and in the log that no operation contains

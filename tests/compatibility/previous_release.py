@@ -18,9 +18,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from release_records import ACCEPTED, matches
-
 from jepsen_tests.releases import PUBLISHED, ROOT, is_in_git_history
+from tests.compatibility.release_records import ACCEPTED, matches
 
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
 

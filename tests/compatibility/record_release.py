@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import lzma
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,15 +20,15 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from release_records import RECORDS
 
-from jepsen_tests.releases import PUBLISHED, unpack
+from jepsen_tests.releases import PUBLISHED, ROOT, unpack
+from tests.compatibility.release_records import RECORDS
 
 RECORDERS: Final = {
-    "schema.json": "frozen_schema:schema",
-    "logs.msgpack.xz": "stored_logs:logs",
-    "surface.json": "public_surface:surface",
-    "openapi.msgpack.xz": "public_surface:openapi",
+    "schema.json": "tests.compatibility.frozen_schema:schema",
+    "logs.msgpack.xz": "tests.compatibility.stored_logs:logs",
+    "surface.json": "tests.compatibility.public_surface:surface",
+    "openapi.msgpack.xz": "tests.compatibility.public_surface:openapi",
 }
 IN_RELEASE: Final = """
 import os, pkgutil, sys, msgspec, raftcoord
@@ -38,7 +39,7 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(pkgutil.resolve_name(sys.argv[1])
 
 def run_recorder(tree: Path, name: str) -> bytes:
     """Run a recorder on the source tree of any release, and return its result as MessagePack."""
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tree), str(RECORDS.parent)])}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tree), str(ROOT)])}
     command = [sys.executable, "-c", IN_RELEASE, RECORDERS[name]]
     return subprocess.check_output(command, cwd=tree, env=environment)
 
@@ -46,7 +47,9 @@ def run_recorder(tree: Path, name: str) -> bytes:
 def record(release: str, name: str) -> bytes:
     """Return the contents of one record, as the release's own code produces it."""
     with tempfile.TemporaryDirectory() as directory:
-        packed = run_recorder(unpack(release, Path(directory), "."), name)
+        tree = unpack(release, Path(directory), ".")
+        shutil.rmtree(tree / "tests")  # it would hide the current recorders
+        packed = run_recorder(tree, name)
     if name.endswith(".xz"):
         return lzma.compress(packed)
     return (json.dumps(msgspec.msgpack.decode(packed), indent=0) + "\n").encode()

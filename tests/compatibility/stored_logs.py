@@ -13,7 +13,6 @@ import random
 from collections import Counter, defaultdict
 from typing import Any, Final
 
-from frozen_schema import cluster_version, operations, schema
 from msgspec import inspect
 from msgspec.msgpack import decode, encode
 
@@ -21,6 +20,7 @@ from raftcoord import __version__
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import LeaderOperation
+from tests.compatibility.frozen_schema import cluster_version, operations, schema
 
 ENTRIES: Final = 400
 SNAPSHOT_INTERVAL: Final = 10  # entries; a snapshot costs much more than an entry

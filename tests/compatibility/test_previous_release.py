@@ -1,7 +1,8 @@
 """The report of `make test-previous`, on a miniature release."""
 
 import pytest
-from previous_release import compare
+
+from tests.compatibility.previous_release import compare
 
 pytestmark = pytest.mark.slow
 

@@ -6,14 +6,14 @@ from typing import Annotated
 
 import msgspec
 import pytest
-from frozen_schema import cluster_version, describe_record, describe_type, schema
 from msgspec import Meta, inspect
-from release_records import breaks, read_facts, read_logs
-from stored_logs import THEMES, first_difference
 
 import raftcoord
 from jepsen_tests.releases import PUBLISHED
 from raftcoord.machine import Machine
+from tests.compatibility.frozen_schema import cluster_version, describe_record, describe_type, schema
+from tests.compatibility.release_records import breaks, read_facts, read_logs
+from tests.compatibility.stored_logs import THEMES, first_difference
 
 ADVICE = 'See "Changing a released operation" in CONTRIBUTING.md.'
 PREVIOUS = list(PUBLISHED)[-1]

@@ -3,11 +3,18 @@
 import click
 import msgspec
 import pytest
-from public_surface import LISTED, ROOT, command_facts, go_facts, python_facts, typescript_facts
-from record_release import run_recorder
-from release_records import ACCEPTED, breaks, read_facts
 
 from jepsen_tests.releases import PUBLISHED
+from tests.compatibility.public_surface import (
+    LISTED,
+    ROOT,
+    command_facts,
+    go_facts,
+    python_facts,
+    typescript_facts,
+)
+from tests.compatibility.record_release import run_recorder
+from tests.compatibility.release_records import ACCEPTED, breaks, read_facts
 
 
 @pytest.fixture(scope="module")

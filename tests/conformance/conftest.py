@@ -8,11 +8,11 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from drivers import BUILDERS, Driver, History
-from fault_proxy import FaultProxy
-from gateway_process import GatewayProcess
 
 from raftcoord import Admin, Client, LocalCluster
+from tests.conformance.drivers import BUILDERS, Driver, History
+from tests.conformance.fault_proxy import FaultProxy
+from tests.support.gateway_process import GatewayProcess
 
 
 @pytest.fixture(scope="module")

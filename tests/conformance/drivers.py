@@ -10,7 +10,7 @@ import sys
 import threading
 from pathlib import Path
 
-from gateway_process import TIMEOUT_S
+from tests.support.gateway_process import TIMEOUT_S
 
 CLIENTS = Path(__file__).resolve().parents[2] / "clients"
 FINAL = "done", "failed"

@@ -9,12 +9,14 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from gateway_process import TIMEOUT_S
-from waiting import eventually
-from workloads import TTL_MS, Holds, Writes, check_holds
 
 from raftcoord import Lock, Pub, Queue, RateLimit, Semaphore, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
+from tests.conformance.workloads import TTL_MS, Holds, Writes, check_holds
+from tests.support.gateway_process import TIMEOUT_S
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 ALL = math.inf
 

@@ -7,14 +7,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from drivers import FINAL, Driver, build_go, build_typescript
-from fault_proxy import FaultProxy
-from gateway_process import TIMEOUT_S, GatewayProcess
-from waiting import eventually
-from workloads import TTL_MS, Holds, Stream, Writes
 
 from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Pub, Variable
+from tests.conformance.drivers import FINAL, Driver, build_go, build_typescript
+from tests.conformance.fault_proxy import FaultProxy
+from tests.conformance.workloads import TTL_MS, Holds, Stream, Writes
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 LANGUAGES = "go", "typescript"
 PREVIOUS = "0.5.0"  # the last release without numbered writes

@@ -6,10 +6,9 @@ import threading
 from collections import Counter, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 
-from gateway_process import TIMEOUT_S
-from waiting import eventually
-
 from raftcoord import Queue, Variable
+from tests.support.gateway_process import TIMEOUT_S
+from tests.support.waiting import eventually
 
 TTL_MS = 60_000  # no lease is lost, however busy the machine is
 MAX_LEASES = 2

@@ -11,7 +11,8 @@ from typing import Any, Final
 import dask.config
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
-from waiting import eventually
+
+from tests.support.waiting import eventually
 
 NO_WORKERS_TIMEOUT: Final = "2m"
 

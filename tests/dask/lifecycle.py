@@ -23,13 +23,13 @@ from pathlib import Path
 
 import dask.config
 import distributed
-from closing_plugin import ClosingPlugin
-from dask_world import kill_worker, worker_pids
-from lifecycle_workload import DASKS, OURS, WITHIN_S, Workload
-from waiting import eventually
 
 import raftcoord
 from raftcoord.dask import RaftcoordPlugin
+from tests.dask.closing_plugin import ClosingPlugin
+from tests.dask.dask_world import kill_worker, worker_pids
+from tests.dask.lifecycle_workload import DASKS, OURS, WITHIN_S, Workload
+from tests.support.waiting import eventually
 
 STEPS = 6
 TTL = "5s"

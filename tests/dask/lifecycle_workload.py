@@ -11,7 +11,8 @@ import time
 import uuid
 
 from distributed import CancelledError, Future
-from waiting import eventually
+
+from tests.support.waiting import eventually
 
 OURS, DASKS = "raftcoord.dask", "distributed"
 WITHIN_S = 60

@@ -7,7 +7,6 @@ from collections.abc import Awaitable
 from typing import Any
 
 import pytest
-from dask_world import in_async_client
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
@@ -15,8 +14,9 @@ from raftcoord.client.session.pending_grants import current_acceptor
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.protocol.errors import SessionLost
+from tests.dask.dask_world import in_async_client
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def test_dask_variable_queue_and_event_are_awaitable_with_async_client(

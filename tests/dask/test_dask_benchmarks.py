@@ -7,7 +7,8 @@ from distributed import Client
 
 from benchmarks.dask import handles, objects
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 HANDLES = 2000
 CALLS = {

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from strict_run import WARNING_OPTIONS
-from waiting import eventually
 
 import raftcoord
 from raftcoord.dask import Queue, Sub
@@ -21,8 +19,10 @@ from raftcoord.objects.queue.operations import Put
 from raftcoord.protocol.errors import BadRequest, CallTimeout
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
+from tests.support.strict_run import WARNING_OPTIONS
+from tests.support.waiting import eventually
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

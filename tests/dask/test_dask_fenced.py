@@ -10,15 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from distributed import Client
-from waiting import eventually
 
 import raftcoord
 from raftcoord import LockLost, NotHolder
 from raftcoord.brokers.clients import raise_outages_as
 from raftcoord.brokers.outages import keep_trying
 from raftcoord.dask import Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable
+from tests.support.waiting import eventually
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 every_lock = pytest.mark.parametrize(
     "make",

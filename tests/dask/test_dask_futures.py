@@ -12,18 +12,18 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from dask_world import in_async_client, start_dask
 from distributed import CancelledError, Client, wait, worker_client
 from distributed import LocalCluster as DaskCluster
-from waiting import eventually
 
 import raftcoord
 from raftcoord import OutcomeUnknown
 from raftcoord.dask import Event, Queue, RaftcoordPlugin, Variable, bridge, futures, names
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.protocol.sessions import CloseSession
+from tests.dask.dask_world import in_async_client, start_dask
+from tests.support.waiting import eventually
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def known_to_scheduler(client: Client, key: Any) -> bool:

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from lifecycle_workload import most_at_once
 
-HERE = Path(__file__).parent
+from tests.dask.lifecycle_workload import most_at_once
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
 
 
 def run_suite(*arguments):
     return subprocess.run(
-        [sys.executable, HERE / "lifecycle.py", "--first-seed", "376", *arguments],
-        env=os.environ | {"PYTHONPATH": str(HERE.parent / "support")},
+        [sys.executable, "-m", "tests.dask.lifecycle", "--first-seed", "376", *arguments],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,

@@ -6,13 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from dask_world import kill_worker
 from distributed import Client
-from interrupting import interrupted_at
 
 from raftcoord.dask import Event, Lock, MultiLock, Semaphore
+from tests.dask.dask_world import kill_worker
+from tests.support.interrupting import interrupted_at
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def test_dask_lock_excludes_second_holder_until_released(client: Client, name: str) -> None:

@@ -10,9 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from dask_world import kill_worker
 from distributed import Client, worker_client
-from waiting import eventually
 
 from raftcoord import aio
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable
@@ -20,8 +18,11 @@ from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import QueueClosed
 from raftcoord.protocol.operation import Operation
+from tests.dask.dask_world import kill_worker
+from tests.support.waiting import eventually
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 VALUES: list[Any] = [
     *(None, True, 0, 1.5, "text", b"bytes", [1, [2]], (1, (2,)), {"a": [1]}, timedelta(1)),

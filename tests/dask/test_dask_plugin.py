@@ -14,9 +14,7 @@ import dask.config
 import numpy as np
 import psutil
 import pytest
-from dask_world import start_dask, worker_pids
 from distributed import Client
-from waiting import eventually
 
 import raftcoord
 from raftcoord import aio
@@ -24,8 +22,10 @@ from raftcoord.dask import Event, Lock, MultiLock, Queue, RaftcoordPlugin, Semap
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.sync.client import client_for_address
 from raftcoord.sync.loop_thread import stop_loop_thread
+from tests.dask.dask_world import start_dask, worker_pids
+from tests.support.waiting import eventually
 
-pytest_plugins = ["dask_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def connections_of(pid: int, cluster: LocalCluster) -> int:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PROGRAMS = sorted(
     file.name for file in EXAMPLES.glob("*.py") if "from dask_setup import" in file.read_text("utf-8")

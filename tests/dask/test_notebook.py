@@ -8,7 +8,11 @@ import sys
 from pathlib import Path
 
 import nbformat
-from run_notebook import code_cells, run, saved_text
+import pytest
+
+from tests.dask.run_notebook import code_cells, run, saved_text
+
+pytestmark = pytest.mark.slow
 
 NOTEBOOK = Path(__file__).resolve().parents[2] / "docs" / "dask-tutorial.ipynb"
 

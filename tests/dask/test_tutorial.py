@@ -17,8 +17,6 @@ from distributed import Client
 from raftcoord.dask import Event
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["dask_fixtures"]
-
 POWERS_OF_FIVE = [1, 32, 243, 1024, 3125, 7776, 16807, 32768, 59049, 100000]
 
 

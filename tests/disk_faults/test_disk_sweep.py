@@ -9,13 +9,6 @@ import shlex
 from collections.abc import Callable
 
 import pytest
-from disk_sweep import old_releases
-from disk_sweep.cluster import State, running
-from disk_sweep.directory import Files, identity_of, promises_by_batch
-from disk_sweep.faults import NO_FAULT, Fault, corrupt_log, corrupt_snapshot, lost_tail
-from disk_sweep.judge import Judge
-from disk_sweep.states import STATES
-from disk_sweep.trials import GROUPS, run_group
 
 from jepsen_tests.releases import is_in_git_history
 from raftcoord.storage.errors import DurableMark, LogEndUnproven
@@ -23,6 +16,15 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.repair import enforce_floor_term
 from raftcoord.storage.vote_floor import VoteFloor
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.disk_faults.disk_sweep import old_releases
+from tests.disk_faults.disk_sweep.cluster import State, running
+from tests.disk_faults.disk_sweep.directory import Files, identity_of, promises_by_batch
+from tests.disk_faults.disk_sweep.faults import NO_FAULT, Fault, corrupt_log, corrupt_snapshot, lost_tail
+from tests.disk_faults.disk_sweep.judge import Judge
+from tests.disk_faults.disk_sweep.states import STATES
+from tests.disk_faults.disk_sweep.trials import GROUPS, run_group
+
+pytestmark = pytest.mark.slow
 
 SEED = 1
 SHARES = {"crash": 0.15, "running": 0.03, "crash_and_fault": 0.02}  # by family of groups

@@ -7,11 +7,6 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pytest
-from disk_sweep.directory import Files, batches, synced_batch
-from disk_sweep.faults import Fault, flipped
-from disk_sweep.judge import Judge, Outcome
-from disk_sweep.states import STATES
-from disk_sweep.trials import run_group
 
 from raftcoord.members import diagnosis, eligibility_actions
 from raftcoord.raft import elections, mark_writer, startup
@@ -20,6 +15,13 @@ from raftcoord.storage.eligibility import Condition
 from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.vote_floor import VoteFloor
+from tests.disk_faults.disk_sweep.directory import Files, batches, synced_batch
+from tests.disk_faults.disk_sweep.faults import Fault, flipped
+from tests.disk_faults.disk_sweep.judge import Judge, Outcome
+from tests.disk_faults.disk_sweep.states import STATES
+from tests.disk_faults.disk_sweep.trials import run_group
+
+pytestmark = pytest.mark.slow
 
 Patch = pytest.MonkeyPatch
 

@@ -2,10 +2,10 @@
 
 import os
 
-import hosted_shop
 from celery import Celery
 
 import raftcoord.celery  # noqa: F401
+from tests.hosts import hosted_shop
 
 app = Celery("shop", broker=f"raftcoord:///{os.environ['RAFTCOORD_NAMESPACE']}", backend="raftcoord://")
 

@@ -1,6 +1,5 @@
 """`hosted_shop.py` as a Django project, with the setups that the manual gives for WSGI and ASGI."""
 
-import hosted_shop
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -8,6 +7,7 @@ from django.http import JsonResponse
 from django.urls import path
 
 from raftcoord import aio, get_client
+from tests.hosts import hosted_shop
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DEBUG_PROPAGATE_EXCEPTIONS=True)
 

@@ -2,10 +2,10 @@
 
 from contextlib import asynccontextmanager
 
-import hosted_shop
 from fastapi import FastAPI
 
 from raftcoord import aio, get_client
+from tests.hosts import hosted_shop
 
 
 @asynccontextmanager

@@ -21,14 +21,16 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from waiting import eventually
 
 import raftcoord.celery  # noqa: F401
 from raftcoord import Admin, Client, LocalCluster, Lock, Variable
 from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
 from raftcoord.sync.client import clients_in_use
+from tests.support.waiting import eventually
 
-HERE = Path(__file__).parent
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
 CONCURRENCY = 6
 ORDERS = 48
@@ -42,13 +44,16 @@ GUNICORN = "gunicorn --bind fd://{fd} --workers 2"
 UWSGI = "uwsgi --http-socket fd://{fd} --virtualenv {venv} --need-app --die-on-term"
 UWSGI_WORKERS = f"{UWSGI} --master --processes 2"
 UVICORN = "uvicorn --fd {fd} --workers 2"
-CELERY = "celery --app hosted_celery worker --without-mingle --without-gossip"
+CELERY = "celery --app tests.hosts.hosted_celery worker --without-mingle --without-gossip"
 WORKER_CLASSES = {"sync": "-k sync", "gthread": "-k gthread --threads 3", "gevent": "-k gevent"}
 
 # The command and the URL path for each host.
 SERVERS = {
     **{
-        f"gunicorn {name}{variant}": (f"{GUNICORN} {worker} {options} hosted_shop:application", "/")
+        f"gunicorn {name}{variant}": (
+            f"{GUNICORN} {worker} {options} tests.hosts.hosted_shop:application",
+            "/",
+        )
         for name, worker in WORKER_CLASSES.items()
         for variant, options in {
             "": "",
@@ -57,16 +62,25 @@ SERVERS = {
         }.items()
     },
     # Threads need no option since uWSGI 2.0.27, so only one row passes --enable-threads.
-    "uwsgi alone": (f"{UWSGI} --module hosted_shop", "/"),
-    "uwsgi prefork": (f"{UWSGI_WORKERS} --module hosted_shop", "/"),
-    "uwsgi lazy-apps": (f"{UWSGI_WORKERS} --lazy-apps --module hosted_shop", "/"),
-    "uwsgi threads": (f"{UWSGI_WORKERS} --enable-threads --threads 3 --module hosted_shop", "/"),
-    "uvicorn, fastapi sync": (f"{UVICORN} hosted_fastapi:application", "/sync"),
-    "uvicorn, fastapi async": (f"{UVICORN} hosted_fastapi:application", "/async"),
-    "uvicorn, django async": (f"{UVICORN} hosted_django:asgi", "/async"),
-    "gunicorn gthread, django sync": (f"{GUNICORN} --threads 3 hosted_django:application", "/sync"),
-    "gunicorn gthread, django async": (f"{GUNICORN} --threads 3 hosted_django:application", "/async"),
-    "uwsgi threads, django async": (f"{UWSGI_WORKERS} --threads 3 --module hosted_django", "/async"),
+    "uwsgi alone": (f"{UWSGI} --module tests.hosts.hosted_shop", "/"),
+    "uwsgi prefork": (f"{UWSGI_WORKERS} --module tests.hosts.hosted_shop", "/"),
+    "uwsgi lazy-apps": (f"{UWSGI_WORKERS} --lazy-apps --module tests.hosts.hosted_shop", "/"),
+    "uwsgi threads": (f"{UWSGI_WORKERS} --enable-threads --threads 3 --module tests.hosts.hosted_shop", "/"),
+    "uvicorn, fastapi sync": (f"{UVICORN} tests.hosts.hosted_fastapi:application", "/sync"),
+    "uvicorn, fastapi async": (f"{UVICORN} tests.hosts.hosted_fastapi:application", "/async"),
+    "uvicorn, django async": (f"{UVICORN} tests.hosts.hosted_django:asgi", "/async"),
+    "gunicorn gthread, django sync": (
+        f"{GUNICORN} --threads 3 tests.hosts.hosted_django:application",
+        "/sync",
+    ),
+    "gunicorn gthread, django async": (
+        f"{GUNICORN} --threads 3 tests.hosts.hosted_django:application",
+        "/async",
+    ),
+    "uwsgi threads, django async": (
+        f"{UWSGI_WORKERS} --threads 3 --module tests.hosts.hosted_django",
+        "/async",
+    ),
 }
 POOLS = {
     "prefork": "--pool prefork --concurrency 2",
@@ -101,7 +115,7 @@ def hosting(command: str, cluster: LocalCluster, directory: Path, *descriptors: 
         host = subprocess.Popen(
             [BIN / program, *arguments],
             cwd=directory,
-            env={**os.environ, "PYTHONPATH": str(HERE), "HOME": str(directory)},
+            env={**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(directory)},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

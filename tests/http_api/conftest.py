@@ -5,9 +5,9 @@ from __future__ import annotations
 import uuid
 
 import pytest
-from gateway_process import GatewayProcess
 
 from raftcoord import Client, LocalCluster
+from tests.support.gateway_process import GatewayProcess
 
 FRESH_METRICS = {"METRICS_CACHE_S": 0}
 

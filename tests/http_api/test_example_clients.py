@@ -18,12 +18,14 @@ from pathlib import Path
 
 import pytest
 import yaml
-from gateway_process import TIMEOUT_S, GatewayProcess
-from waiting import eventually
 
 from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Admin, Client, Election, LocalCluster, Lock, Queue, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples" / "http"

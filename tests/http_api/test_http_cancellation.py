@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from waiting import eventually
 
 from raftcoord import Lock, Queue
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 LONG = {"ttl_ms": 3_600_000, "wait_ms": 50_000}
 CANCELLED = (409, "cancelled", "no")

@@ -6,12 +6,12 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from gateway_process import TIMEOUT_S, GatewayProcess
-from waiting import eventually
 
 from raftcoord import Election, Lock, RWLock, Service, Variable
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
+from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("client")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("client")]
 LONG = {"ttl_ms": 600_000}
 
 

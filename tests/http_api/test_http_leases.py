@@ -10,13 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from gateway_process import GatewayProcess
-from loopback import free_addresses
-from tcp_relay import Balancer
-from waiting import eventually
 
 from raftcoord import LocalCluster, Lock, Queue, Semaphore, Variable
 from raftcoord.http_api.leases import parse_lease
+from tests.support.gateway_process import GatewayProcess
+from tests.support.loopback import free_addresses
+from tests.support.tcp_relay import Balancer
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 LONG = {"wait_ms": 50_000}
 

@@ -14,13 +14,13 @@ from email.utils import parsedate_to_datetime
 from http.client import parse_headers
 
 import pytest
-from gateway_process import TIMEOUT_S, GatewayProcess, PendingRequest, read_reply
-from waiting import eventually
 
 from raftcoord import Lock
 from raftcoord.cli.app import run
 from raftcoord.cli.commands import http as http_command
 from raftcoord.http_api.connections import BODY_BYTES_MAX
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess, PendingRequest, read_reply
+from tests.support.waiting import eventually
 
 BAD, LARGE = (400, "bad_request", "no"), (413, "too_large", "no")
 PADDING = b"Padding: %s\r\n" % (b"x" * 8000)

@@ -15,6 +15,8 @@ from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.runtime import Runtime
 
+pytestmark = pytest.mark.slow
+
 
 def connection():
     connected = ClientLink("leader:7400", lambda message: None, lambda: None)

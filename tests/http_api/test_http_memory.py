@@ -15,12 +15,9 @@ from http.client import HTTPResponse
 from pathlib import Path
 from unittest import mock
 
-import autojump_loop
 import pytest
 import yaml
 from aiohttp import HttpVersion11
-from gateway_process import TIMEOUT_S, GatewayProcess
-from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Queue, Variable
 from raftcoord.cli.commands.http import CONNECTIONS_DEFAULT
@@ -35,6 +32,11 @@ from raftcoord.http_api.connections import (
 from raftcoord.http_api.framing import json_response
 from raftcoord.http_api.token_clients import TOKENS_MAX
 from raftcoord.runtime.tls import _generate_self_signed
+from tests.support import autojump_loop
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 CHART_VALUES = Path(__file__).parents[2] / "cluster/chart/values.yaml"
 UNSENT = "raftcoord_http_response_buffer_bytes"

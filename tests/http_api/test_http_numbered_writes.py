@@ -6,10 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from gateway_process import GatewayProcess
 
 from raftcoord import LocalCluster
 from raftcoord.http_api.leases import parse_once
+from tests.support.gateway_process import GatewayProcess
+
+pytestmark = pytest.mark.slow
 
 LOST = (410, "session_lost", "unknown")
 

@@ -8,13 +8,13 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from full_store import STORE_BYTES_MAX, full_store
-from gateway_process import TIMEOUT_S, GatewayProcess
-from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue, Variable
 from raftcoord.backup.restore import restore
 from raftcoord.local.replica_process import ReplicaProcess
+from tests.support.full_store import STORE_BYTES_MAX, full_store
+from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
+from tests.support.waiting import eventually
 
 LONG = {"wait_ms": 50_000}
 IMPATIENT = {"LEADER_TIMEOUT_S": 2, "METRICS_CACHE_S": 0}

@@ -13,15 +13,17 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from gateway_process import GatewayProcess
-from loopback import free_addresses
-from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Queue
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S
 from raftcoord.http_api.connections import BODY_BYTES_MAX
 from raftcoord.http_api.routes.base import WAIT_MS_MAX
 from raftcoord.runtime.tls import _generate_self_signed
+from tests.support.gateway_process import GatewayProcess
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs/operations/http-proxies.md"
 BLOCKS = re.findall(r"```\w+\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)

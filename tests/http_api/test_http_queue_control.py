@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from waiting import eventually
 
 from raftcoord import Queue
 from raftcoord.http_api.errors import ApiError
 from raftcoord.http_api.routes.queue_control import ClaimExtend, QueuePause, QueueStatus
 from raftcoord.protocol.errors import Code
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 HOUR_MS = 3_600_000
 LONG = {"ttl_ms": 600_000}

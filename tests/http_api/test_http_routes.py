@@ -7,7 +7,6 @@ import uuid
 
 import jsonschema
 import pytest
-from waiting import eventually
 
 from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
@@ -18,6 +17,7 @@ from raftcoord.http_api.routes.topics import TopicPublish
 from raftcoord.http_api.routes.transactions import Transaction
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
+from tests.support.waiting import eventually
 
 
 def test_http_get_preserves_nan_infinity_and_colliding_keys(gateway, client, name):

@@ -7,7 +7,6 @@ import ssl
 import uuid
 
 import pytest
-from gateway_process import GatewayProcess
 
 from raftcoord import Admin, Client, LocalCluster
 from raftcoord.client import core
@@ -19,6 +18,9 @@ from raftcoord.http_api.routes.variables import VariableAdd
 from raftcoord.protocol.tokens import Token
 from raftcoord.runtime.socket_owner import supports_peer_uid
 from raftcoord.runtime.tls import _generate_self_signed
+from tests.support.gateway_process import GatewayProcess
+
+pytestmark = pytest.mark.slow
 
 GET = "variable/get", {"name": "a/1"}
 NUMBERED = {route.path for route in ROUTES if issubclass(route, WriteCall)}

@@ -22,6 +22,8 @@ from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def connected(cluster):

@@ -12,19 +12,20 @@ import sys
 from pathlib import Path
 
 import pytest
-from gateway_process import GatewayProcess
 
 from raftcoord import Admin, LocalCluster
 from raftcoord.http_api.openapi import document
 from raftcoord.http_api.routes import ROUTES
+from tests.support.gateway_process import GatewayProcess
 
 PROGRAM = Path(sys.prefix) / "schemathesis" / "bin" / "schemathesis"
 HOOKS = Path(__file__).with_name("schemathesis_hooks.py")
 OPTIONS = "--checks all --max-examples 20 --generation-deterministic --no-shrink --continue-on-failure"
 
-pytestmark = pytest.mark.skipif(
-    not PROGRAM.exists(), reason="needs schemathesis, which `make test-all` installs"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not PROGRAM.exists(), reason="needs schemathesis, which `make test-all` installs"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,6 @@ import threading
 from pathlib import Path
 
 import pytest
-from loopback import free_addresses
-from waiting import eventually
 
 from raftcoord import (
     AccessDenied,
@@ -24,6 +22,10 @@ from raftcoord import (
 )
 from raftcoord.cli.app import run
 from raftcoord.protocol.tokens import Token
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 
 def test_token_permissions_and_revocation_are_enforced_over_tls(

@@ -7,9 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
-from monitored_cluster import PROMETHEUS, SCRAPE_S, SECRET, Monitored
 
 from raftcoord import Client, Queue
+from tests.integration.monitored_cluster import PROMETHEUS, SCRAPE_S, SECRET, Monitored
+
+pytestmark = pytest.mark.slow
 
 needs_prometheus = pytest.mark.skipif(PROMETHEUS is None, reason="prometheus is missing (Debian: prometheus)")
 

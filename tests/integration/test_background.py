@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from waiting import eventually
 
 import raftcoord
 from raftcoord import CallTimeout, ClientClosed, ClientState, aio
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.objects.client.watch_handle import Watch
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 class Thing(NamedTuple):

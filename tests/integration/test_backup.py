@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import Run
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Pub, Queue, RaftcoordError, Schedule, Sub, Variable
 from raftcoord.backup.backup_file import BackupError, open_backup
@@ -23,8 +22,10 @@ from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Size
 from raftcoord.protocol.values import pack_name
+from tests.integration.processes import Run
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 NAME = "replica-0"  # the name of a `LocalCluster`'s first replica
 

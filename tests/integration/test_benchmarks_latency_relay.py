@@ -8,13 +8,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from loopback import free_addresses
 
 from benchmarks.systems.servers import Servers
 from benchmarks.systems.zones import _round_trip_ms, run_relay
 from raftcoord.protocol.addresses import parse_address
+from tests.support.loopback import free_addresses
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")]
 
 
 def test_latency_relay_delivers_all_bytes_then_eof_to_late_reader(tmp_path: Path) -> None:

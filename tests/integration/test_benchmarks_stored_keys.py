@@ -11,7 +11,7 @@ from benchmarks.scenarios import stored_keys
 from benchmarks.systems.etcd import ETCD
 from benchmarks.systems.raftcoord_replicas import BLOCKING, RAFTCOORD
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")]
 
 
 def test_stored_keys_benchmark_reports_each_restart_and_each_server(tmp_path: Path) -> None:

@@ -5,17 +5,17 @@ from types import SimpleNamespace
 import pytest
 from celery import group, states
 from celery.schedules import crontab
-from celery_apps import app_at, beat_of, names_in
-from full_store import full_store
 from kombu import Exchange
 from kombu import Queue as KombuQueue
 from kombu.common import Broadcast
-from waiting import eventually
 
 from raftcoord import Queue, StoreFull
 from raftcoord.celery.beat import RETRY_S
+from tests.support.celery_apps import app_at, beat_of, names_in
+from tests.support.full_store import full_store
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -11,14 +11,15 @@ import pytest
 from celery import Celery, chord, group, signals, signature, states
 from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.schedules import schedule
-from celery_apps import app_at, beat_of, worker_of
-from waiting import eventually
 
 from raftcoord import Queue, aio
 from raftcoord.celery import pipeline
 from raftcoord.celery.messages import decode_message
+from tests.support.celery_apps import app_at, beat_of, worker_of
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 FILES = Path(os.environ.get("FILES", ""))  # in a worker: the directory through which it reports to its test

@@ -12,10 +12,7 @@ import pytest
 from celery import Celery, chain, chord, group, states
 from celery.app.task import Context
 from celery.exceptions import BackendStoreError, NotRegistered, TaskRevokedError
-from celery_apps import app_at, names_in, worker_of
-from full_store import full_store
 from kombu.exceptions import OperationalError
-from waiting import eventually
 
 from raftcoord import Queue, StoreFull, Variable
 from raftcoord.celery import quota
@@ -23,8 +20,12 @@ from raftcoord.celery.backend import Backend
 from raftcoord.celery.messages import decode_message
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.protocol.operation import TTL_MS_MAX
+from tests.support.celery_apps import app_at, names_in, worker_of
+from tests.support.full_store import full_store
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 MIB = 2**20
@@ -69,7 +70,7 @@ def shop(cluster):
 
 
 def worker_for(shop, log):
-    return worker_of(shop, "test_celery_limits", log, "-c1")
+    return worker_of(shop, __name__, log, "-c1")
 
 
 def test_new_celery_worker_finishes_accepted_tasks_in_full_store(small_cluster, tmp_path):

@@ -13,13 +13,14 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, signals, states, version_info
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from celery.worker import control
-from celery_apps import app_at, worker_of
-from full_store import full_store
-from waiting import eventually
 
 from raftcoord import Queue, Variable
+from tests.support.celery_apps import app_at, worker_of
+from tests.support.full_store import full_store
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 FILES = Path(os.environ.get("FILES", ""))  # in a worker: the directory through which it reports to its test
@@ -105,7 +106,7 @@ class Worker:
 def worker_at(cluster, files, *options, **environment):
     with app_at(cluster.address, make_app) as shop:
         shop.set_current()
-        arguments = ("test_celery_main_loop", files / "log", "--without-mingle", "-nw@test", *options)
+        arguments = (__name__, files / "log", "--without-mingle", "-nw@test", *options)
         with worker_of(shop, *arguments, FILES=str(files), **environment) as program:
             worker = Worker(shop, program.process, files)
             assert worker.is_turning()
@@ -210,7 +211,7 @@ def test_expired_celery_task_stays_queued_until_state_is_stored(small_cluster, t
             assert worker.is_turning()
             assert worker.stops()
             assert (queue_of(shop).qsize(), expired.state) == (1, states.PENDING)
-        with worker_of(shop, "test_celery_main_loop", tmp_path / "log", "-c1", "--without-mingle"):
+        with worker_of(shop, __name__, tmp_path / "log", "-c1", "--without-mingle"):
             assert isinstance(expired.get(WAIT_S, propagate=False), TaskRevokedError)
             queue_of(shop).join(WAIT_S)
 
@@ -218,7 +219,7 @@ def test_expired_celery_task_stays_queued_until_state_is_stored(small_cluster, t
 def test_oversized_celery_result_fails_task_in_full_store(small_cluster, tmp_path):
     with app_at(small_cluster.address, make_app) as shop:
         result = shop.tasks["too_large"].delay()
-        arguments = ("test_celery_main_loop", tmp_path / "log", "-Pthreads", "--without-mingle")
+        arguments = (__name__, tmp_path / "log", "-Pthreads", "--without-mingle")
         with full_store(shop.backend.client), worker_of(shop, *arguments):
             assert "16 MiB" in str(result.get(WAIT_S, propagate=False))
 

@@ -13,18 +13,19 @@ from celery import Celery, signals
 from celery.contrib.migrate import migrate_task
 from celery.utils.collections import LimitedSet
 from celery.worker.consumer.connection import Connection as ConnectionStep
-from celery_apps import app_at, beat_of, names_in
 from kombu import Consumer, Producer
 from kombu import Queue as KombuQueue
 from kombu.asynchronous import Hub
-from waiting import eventually
 
 from raftcoord import LocalCluster, Queue, Variable
 from raftcoord.celery import events, worker
 from raftcoord.celery.beat import RETRY_S
 from raftcoord.celery.messages import decode_message
+from tests.support.celery_apps import app_at, beat_of, names_in
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 

@@ -8,17 +8,18 @@ import pytest
 from celery import Celery, group, states
 from celery.app.trace import build_tracer
 from celery.result import GroupResult
-from celery_apps import app_at, make_shop
 from kombu.exceptions import OperationalError
-from waiting import eventually
 
 from benchmarks.tasks import outages
 from benchmarks.tasks.outages import Outage
 from raftcoord import LocalCluster, Queue
 from raftcoord.celery import pipeline, quota
 from raftcoord.celery.messages import decode_message
+from tests.support.celery_apps import app_at, make_shop
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 # The session outlasts these outages, so nothing is redelivered. Every timeout passes several times.
 SHORT = Outage(5, is_pause=True, session_ttl_s=300, timeout_s=1)

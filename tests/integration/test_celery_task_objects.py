@@ -7,12 +7,12 @@ import socket
 import celery
 import pytest
 from celery import Celery
-from celery_apps import app_at, worker_of
-from waiting import eventually
 
 from raftcoord import Client, LocalCluster, Lock, Variable, aio
+from tests.support.celery_apps import app_at, worker_of
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def make_app(url):

@@ -9,10 +9,12 @@ import celery
 import pytest
 from celery import Celery, chord
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
-from celery_apps import app_at, worker_of
-from waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+from tests.support.celery_apps import app_at, worker_of
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 SOFT_S, HARD_S = 4, 6

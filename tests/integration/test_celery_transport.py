@@ -12,7 +12,6 @@ from celery import Celery, group
 from kombu import Connection, Consumer, Exchange, Producer
 from kombu import Queue as KombuQueue
 from kombu.exceptions import OperationalError
-from waiting import eventually
 
 import raftcoord.celery
 from raftcoord import (
@@ -25,8 +24,7 @@ from raftcoord import (
     ValueTooLarge,
     aio,
 )
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

@@ -12,8 +12,6 @@ import celery.exceptions
 import pytest
 from celery import chain, chord, group, states
 from celery.beat import BeatLazyFunc
-from celery_apps import app_at, beat_of
-from waiting import eventually
 
 from benchmarks.tasks import crashes
 from benchmarks.tasks.app import make_app
@@ -21,8 +19,11 @@ from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
 from raftcoord import LocalCluster, Queue, Schedule
 from raftcoord.celery import waiting
 from raftcoord.celery.messages import decode_message
+from tests.support.celery_apps import app_at, beat_of
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 WAIT_S = 60
 

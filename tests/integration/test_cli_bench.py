@@ -6,12 +6,13 @@ import json
 import signal
 
 import pytest
-from processes import Run, finished, started
-from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Variable
+from tests.integration.processes import Run, finished, started
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 SHORT = ("bench", "--duration", "50ms", "--clients", "3")
 

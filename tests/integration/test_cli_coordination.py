@@ -8,13 +8,10 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from processes import Result, Run
-from waiting import eventually
-
 from raftcoord import Client, Event, Lock, Pub, Semaphore
 from raftcoord.local.local_cluster import LocalCluster
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.integration.processes import Result, Run
+from tests.support.waiting import eventually
 
 
 def start(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:

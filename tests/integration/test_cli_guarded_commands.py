@@ -11,18 +11,19 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import processes
 import pytest
-from processes import CLI, Run, finished, is_alive
-from waiting import eventually
 
 from raftcoord import Client, MultiLock, Queue
 from raftcoord.cli import guarded_command
 from raftcoord.local import lifeline
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.local_cluster import LocalCluster
+from tests.integration import processes
+from tests.integration.processes import CLI, Run, finished, is_alive
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 # Prints its standard input and its RAFTCOORD_QUEUE_* variables as JSON.
 REPORTER = """

@@ -14,14 +14,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import CLI, Run, finished, is_alive, started
-from waiting import eventually
 
 from raftcoord import Client, Lock, Variable
 from raftcoord.cli.guarded_command import _GuardedProcess, _LossFlag
 from raftcoord.local.local_cluster import LocalCluster
+from tests.integration.processes import CLI, Run, finished, is_alive, started
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 LISTENER = """
 import signal, sys

@@ -12,15 +12,13 @@ import threading
 
 import click
 import pytest
-from processes import Run
 
 from raftcoord import UNSET, Client, Lock, Queue, Variable
 from raftcoord.cli import app, options
 from raftcoord.cli.app import run
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.version import __version__
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.integration.processes import Run
 
 REFUSED = "refused:1"  # placeholder for the `refused_address` fixture
 

@@ -8,13 +8,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from processes import CLI, finished
-from waiting import eventually
 
 from raftcoord import Client, Pub, Queue, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
+from tests.integration.processes import CLI, finished
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def start(cluster: LocalCluster, *arguments: str, **options: int) -> subprocess.Popen[str]:

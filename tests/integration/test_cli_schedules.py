@@ -6,12 +6,12 @@ import json
 import threading
 
 import pytest
-from processes import Run
-from waiting import eventually
 
 from raftcoord import Client, Queue, Schedule
+from tests.integration.processes import Run
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def test_cli_schedule_commands_add_list_run_and_remove(cli: Run, client: Client) -> None:

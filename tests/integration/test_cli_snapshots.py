@@ -25,12 +25,13 @@ from typing import Any, TypeVar
 
 import click
 import pytest
-from processes import Run
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue, RaftcoordError, RWLock, Semaphore, Variable
 from raftcoord.cli.app import cli
+from tests.integration.processes import Run
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 T = TypeVar("T")
 SNAPSHOT = Path(__file__).with_name("snapshots") / "cli.txt"

@@ -6,12 +6,13 @@ import json
 import re
 from contextlib import closing
 
-import processes
 import pytest
 
 from raftcoord import Admin, Client, Queue
+from tests.integration import processes
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 HANG = ("sh", "-c", "trap 'echo stopped; exit' TERM; echo up; sleep 30 & wait")
 

@@ -4,10 +4,12 @@ import io
 import json
 from contextlib import closing
 
+import pytest
+
 from raftcoord import Admin, Client, Election, Latch, Pub, Queue, Semaphore, Service, Variable
 from raftcoord.cli.app import run
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def test_cli_publish_keeps_omitted_limits(cli, client):

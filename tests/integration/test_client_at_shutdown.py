@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from scripts import run_script
 
 from raftcoord import Client, LocalCluster, Lock
+from tests.support.scripts import run_script
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 MOMENTS = {
     "thread": "threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()",

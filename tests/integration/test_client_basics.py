@@ -7,13 +7,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from both_apis import Api, both_apis, done, play
 
 import raftcoord
 from raftcoord import UNSET, aio
 from raftcoord.local.local_cluster import LocalCluster
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.integration.both_apis import Api, both_apis, done, play
 
 
 @both_apis

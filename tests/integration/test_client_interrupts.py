@@ -10,7 +10,8 @@ import pytest
 import raftcoord
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 BLOCKS = """
 import os, signal, sys, threading, time

@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import TypeAlias
 
 import pytest
-from processes import CLI
-from waiting import eventually
 
 from raftcoord.local import shared_cluster
+from tests.integration.processes import CLI
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 WORKERS = """
 import multiprocessing, sys

@@ -28,7 +28,8 @@ from raftcoord import aio
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = sorted(page.name for page in DOCS.glob("primitives/*.md") if page.name != "index.md")

@@ -15,13 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from scripts import run_script
-from waiting import eventually
 
 import raftcoord
 from raftcoord import Admin, Client, LimitReached, LocalCluster, LockLost, aio
 from raftcoord.client import holdings
 from raftcoord.sync import relay_pool
+from tests.support.scripts import run_script
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 THREADS = 4
 

@@ -10,11 +10,11 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from processes import CLI
 
 from raftcoord import Client, Lock, Variable, aio
 from raftcoord.brokers.clients import BrokerConfig, client_for_config, parse_url
 from raftcoord.dask.shared_clients import SharedClients
+from tests.integration.processes import CLI
 
 
 def output_of(*command: str) -> str:

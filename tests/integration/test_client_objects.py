@@ -14,8 +14,6 @@ import pytest
 import raftcoord
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["cluster_fixtures"]
-
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[raftcoord.Client]:

@@ -9,13 +9,13 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from strict_run import WARNING_OPTIONS
-from waiting import eventually
 
 import raftcoord
 from raftcoord.local.local_cluster import LocalCluster
+from tests.support.strict_run import WARNING_OPTIONS
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from scripts import run_script
 
 from raftcoord import LocalCluster
+from tests.support.scripts import run_script
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 HEAD = """
     import ctypes, os, signal, sys, threading, time, warnings

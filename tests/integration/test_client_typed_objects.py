@@ -14,8 +14,6 @@ import pytest
 import raftcoord
 from raftcoord import UNSET, LocalCluster, WrongType, aio
 
-pytest_plugins = ["cluster_fixtures"]
-
 
 class State(enum.Enum):
     OPEN = "open"

@@ -11,7 +11,7 @@ import pytest
 import raftcoord
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def output_of(*command: str | Path) -> str:

@@ -7,11 +7,12 @@ import sys
 import textwrap
 
 import pytest
-from processes import CLI
 
 from raftcoord import Client, LocalCluster, Queue, Variable
+from tests.integration.processes import CLI
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 ALL = "<&- >&- 2>&-"
 
 

@@ -8,13 +8,14 @@ import threading
 import time
 from typing import Any
 
-from processes import Run
-from waiting import eventually
+import pytest
 
 from raftcoord import Client, Lock, Queue
 from raftcoord.local.local_cluster import LocalCluster
+from tests.integration.processes import Run
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
 
 
 def test_cli_top_shows_lock_holders_and_waiters(cli: Run, cluster: LocalCluster, client: Client) -> None:

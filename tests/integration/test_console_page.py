@@ -13,14 +13,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from browser import CHROMIUM, Browser
-from processes import Run
 
 from raftcoord import Admin, Client, Lock, LockLost, Pub, Queue, Schedule, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
+from tests.integration.browser import CHROMIUM, Browser
+from tests.integration.processes import Run
 
-pytest_plugins = ["cluster_fixtures"]
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
 
 @contextlib.contextmanager

@@ -10,6 +10,8 @@ import pytest
 from raftcoord import LocalCluster
 from raftcoord.demo.probe import Probe
 
+pytestmark = pytest.mark.slow
+
 
 def test_demo_failover_probe_includes_in_flight_call() -> None:
     with LocalCluster(1) as cluster, Probe(cluster.address) as probe:

@@ -12,13 +12,11 @@ import pytest
 from dramatiq.middleware import GroupCallbacks, Pipelines, Retries, TimeLimit
 from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter, WindowRateLimiter
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout
-from full_store import full_store
-from waiting import eventually
 
 from raftcoord import Admin, Queue, StoreFull
 from raftcoord.dramatiq import Broker, RateLimiterBackend, ResultBackend
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.support.full_store import full_store
+from tests.support.waiting import eventually
 
 WAIT_MS = 60_000
 

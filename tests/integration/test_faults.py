@@ -9,8 +9,6 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from raw_session import RawSession
-from waiting import eventually
 
 from raftcoord import Client, Lock, Queue, Variable
 from raftcoord.client.states import ClientState
@@ -19,6 +17,8 @@ from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code, LockLost
 from raftcoord.protocol.values import pack_name, pack_value
+from tests.integration.raw_session import RawSession
+from tests.support.waiting import eventually
 
 TTL_S = 1.0
 WAIT_S = 60.0  # generous: it only guards against hangs

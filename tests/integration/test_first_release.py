@@ -12,14 +12,16 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from loopback import free_addresses
-from processes import CLI
-from waiting import eventually
 
 from jepsen_tests.releases import PUBLISHED
 from raftcoord import Admin, AuthenticationFailed, Client, Variable
 from raftcoord.cli.app import run
 from raftcoord.client import follower_reads
+from tests.integration.processes import CLI
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[2]
 FIRST_RELEASE: Final = PUBLISHED["0.1.0"]

@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from scripts import run_script
 
 from raftcoord import Client, LocalCluster, Lock
+from tests.support.scripts import run_script
+
+pytestmark = pytest.mark.slow
 
 Run = Callable[..., str]
 

@@ -11,11 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from scripts import run_script
 
 from raftcoord import LocalCluster
+from tests.support.scripts import run_script
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 
 PATCH = "from gevent import monkey; monkey.patch_all()"
 # Celery's own imports refer to names in `ssl`, which gevent reports.

@@ -13,17 +13,20 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from loopback import free_addresses
-from monitored_cluster import NAMES, SECRET, Replicas
-from waiting import eventually
 
 from raftcoord import Admin, Client, Queue, Variable
 from raftcoord.admin.summary import summarize_all
+from tests.integration.monitored_cluster import NAMES, SECRET, Replicas
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations/load-balancers.md"
 
-pytestmark = pytest.mark.skipif(HAPROXY is None, reason="haproxy is missing (Debian: haproxy)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(HAPROXY is None, reason="haproxy is missing (Debian: haproxy)"),
+]
 
 
 class Balanced(Replicas):

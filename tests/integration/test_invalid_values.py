@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 import raftcoord
 from raftcoord import (
@@ -23,8 +22,10 @@ from raftcoord import (
     WrongType,
     aio,
 )
+from tests.support.waiting import eventually
 
-pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
 SECRET = "user data"
 
 

@@ -14,8 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from processes import is_alive
-from waiting import eventually
 
 from raftcoord import Client, Pub, Sub, TopicDeleted
 from raftcoord.admin.observer import ObserveError
@@ -24,6 +22,10 @@ from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
 from raftcoord.local.ports import reserve
 from raftcoord.local.replica_process import ProcessState, ReplicaProcess
+from tests.integration.processes import is_alive
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 OWNER = """
 import os, sys, time

@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import is_alive
-from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue
+from tests.integration.processes import is_alive
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 OTHER_SYSTEMS = ROOT / "tests" / "support" / "other_systems.py"

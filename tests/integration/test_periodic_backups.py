@@ -27,6 +27,8 @@ from raftcoord.console.health import find_problems
 from raftcoord.server.leader import auto_backup
 from raftcoord.server.leader.auto_backup import AutoBackup
 
+pytestmark = pytest.mark.slow
+
 EVERY_S = 1
 
 

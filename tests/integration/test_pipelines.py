@@ -12,8 +12,6 @@ import pytest
 from raftcoord import Client, LocalCluster, OutcomeUnknown, Pub, Queue, Sub, Variable
 from raftcoord.objects.client import pipeline_sender_handle
 
-pytest_plugins = ["cluster_fixtures"]
-
 
 @dataclass
 class Job:

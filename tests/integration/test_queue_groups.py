@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import pytest
-from processes import Run
-from waiting import eventually
 
 from raftcoord import (
     CallTimeout,
@@ -27,8 +25,8 @@ from raftcoord import (
     Transaction,
 )
 from raftcoord.brokers.prefetch import Prefetcher
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.integration.processes import Run
+from tests.support.waiting import eventually
 
 
 @dataclass

@@ -9,15 +9,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from both_apis import both_apis, done, play
 
 import raftcoord
 import raftcoord.aio
 from raftcoord import CallTimeout, Client, Election, Queue, Schedule, Variable
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.objects.schedule import compat_handle
-
-pytest_plugins = ["cluster_fixtures"]
+from tests.integration.both_apis import both_apis, done, play
 
 
 def test_election_can_resign_inside_with_block(cluster: LocalCluster, client: Client) -> None:

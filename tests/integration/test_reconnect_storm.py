@@ -20,6 +20,8 @@ from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.tls import client_context
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 40
 UNAUTHENTICATED_CONNECTIONS = 1000
 HANDSHAKES = 100

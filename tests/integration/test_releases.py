@@ -8,9 +8,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from next_release import FRACTIONS, NEXT, Exchange
-from raw_session import RawSession
-from waiting import eventually
 
 from raftcoord import (
     Admin,
@@ -29,6 +26,11 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.extensions import EXTENSIONS
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 from raftcoord.protocol.versions import THIS_RELEASE
+from tests.integration.next_release import FRACTIONS, NEXT, Exchange
+from tests.integration.raw_session import RawSession
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 THIS = THIS_RELEASE.max_version
 LARGE = "x" * 500_000  # ten of these exceed what the log retains after a snapshot

@@ -15,6 +15,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftcoord.local.ports import reserve
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
@@ -22,6 +24,8 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, enc
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.runtime import RealDisk
 from raftcoord.server.health.quarantine import record_divergence
+
+pytestmark = pytest.mark.slow
 
 START_TIMEOUT_S = 120.0
 NAME, VALUE = pack_name("name"), pack_value("value")

@@ -9,6 +9,8 @@ import pytest
 import raftcoord
 from raftcoord.brokers.quota import using_reserve
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def shared():

@@ -9,7 +9,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from systemd_sandbox import ROOT, run_on_machine
+
+from tests.integration.systemd_sandbox import ROOT, run_on_machine
+
+pytestmark = pytest.mark.slow
 
 # Starts three replicas; the service runs r1. `voters` waits until all are voters and have caught up.
 SETUP = r"""

@@ -13,8 +13,6 @@ import raftcoord.aio
 from raftcoord import CallTimeout, Client, Conflict, LockLost, Queue, Variable
 from raftcoord.local.local_cluster import LocalCluster
 
-pytest_plugins = ["cluster_fixtures"]
-
 
 def test_transaction_changes_nothing_if_one_operation_fails(client: Client) -> None:
     full, other = Queue("full", maxsize=1, client=client), Variable("other", client=client)

@@ -10,12 +10,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import CLI, finished, started
 
 from raftcoord import Admin, Client, LocalCluster, Variable
 from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run
+from tests.integration.processes import CLI, finished, started
+
+pytestmark = pytest.mark.slow
 
 FETCH = """
 import sys, time

@@ -14,6 +14,8 @@ import pytest
 from jepsen_tests.clients import pool
 from jepsen_tests.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("program", "timeout_s", "failures"),

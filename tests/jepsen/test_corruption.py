@@ -16,6 +16,8 @@ from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import SECTOR_BYTES, STAMPED
 from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
 
+pytestmark = pytest.mark.slow
+
 FLIPS = (corruption.flip_any_write, corruption.flip_last_write)  # detectable at any age
 
 

@@ -15,6 +15,8 @@ from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import Replica
 from raftcoord.local.lifeline import Lifeline
 
+pytestmark = pytest.mark.slow
+
 END_WAIT_S = 10
 ENDS = [sys.executable, "-S", "-c", "raise SystemExit(7)"]
 STAYS = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]

@@ -7,7 +7,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-from history_builder import History
 
 from jepsen_tests import external_checkers
 from jepsen_tests.external_checkers import (
@@ -20,6 +19,9 @@ from jepsen_tests.history import calls_of
 from jepsen_tests.verdict import INVALID, UNKNOWN, VALID
 from jepsen_tests.workloads import WORKLOADS
 from jepsen_tests.workloads.workload import LinearizabilityCheck
+from tests.jepsen.history_builder import History
+
+pytestmark = pytest.mark.slow
 
 
 def questions(workload: str, history: History) -> list[LinearizabilityCheck]:

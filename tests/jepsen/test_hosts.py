@@ -14,6 +14,8 @@ from jepsen_tests.schedule import HEALED_BEFORE_END_S, check_fault_coverage, pla
 from jepsen_tests.settings import Settings
 from raftcoord.runtime import Disk, RealDisk
 
+pytestmark = pytest.mark.slow
+
 
 def write(disk: Disk, path: str, data: bytes, *, sync: bool) -> None:
     file = disk.open(path, create=not disk.exists(path))

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 from aiohttp import web
-from history_builder import History
 
 from jepsen_tests import __main__ as command_line
 from jepsen_tests.clients import http
@@ -16,6 +15,9 @@ from jepsen_tests.history import Recorder, calls_of, read_events
 from jepsen_tests.http_calls import ContractViolated
 from jepsen_tests.settings import Settings
 from raftcoord.protocol.errors import NotApplied, OutcomeUnknown
+from tests.jepsen.history_builder import History
+
+pytestmark = pytest.mark.slow
 
 LOST = None  # the connection breaks before the response
 OK = 200, {"revision": 1}

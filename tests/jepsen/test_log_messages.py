@@ -12,6 +12,8 @@ from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from raftcoord.protocol.versions import THIS_RELEASE
 
+pytestmark = pytest.mark.slow
+
 
 def missing_from(code: Path, texts: list[str]) -> list[str]:
     """Return the texts that are in no string literal of the replica, not counting docstrings."""

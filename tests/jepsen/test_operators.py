@@ -25,6 +25,8 @@ from raftcoord import aio
 from raftcoord.admin.admin import Admin, Comparison
 from raftcoord.local.lifeline import Lifeline
 
+pytestmark = pytest.mark.slow
+
 FIRST = next(iter(PUBLISHED))
 
 

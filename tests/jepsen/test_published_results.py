@@ -12,6 +12,8 @@ import pytest
 from jepsen_tests.__main__ import main
 from jepsen_tests.report.manual import MANUAL_PAGE
 
+pytestmark = pytest.mark.slow
+
 MATRIX = ["matrix", "--workloads", "limit,pipeline", "--nemeses", "kill+pause", "--time-limit", "9"]
 FAULTS = [{"name": "kill: leader", "outage_s": 0.25}, {"name": "clients: kill", "outage_s": 9}]
 

@@ -7,12 +7,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from history_builder import History
 
 from jepsen_tests.clients.objects import AioObjects
 from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, check_history
 from jepsen_tests.workloads.control import CANCEL, LATE_ACKS_MIN, TIMED, acknowledge
 from raftcoord.protocol.errors import LockLost, NotApplied
+from tests.jepsen.history_builder import History
+
+pytestmark = pytest.mark.slow
 
 
 def _ranked(history: History, value: int, priority: int, at: tuple[float, float]) -> None:

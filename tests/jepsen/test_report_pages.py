@@ -15,6 +15,8 @@ from jepsen_tests.history import HISTORY
 from jepsen_tests.run import RESULTS, analyze
 from jepsen_tests.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000_000
 BROWSER = shutil.which("chromium") or shutil.which("google-chrome")
 MEASURE = "<script>document.title = document.documentElement.scrollWidth</script>"

@@ -19,6 +19,8 @@ from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.run import run
 from jepsen_tests.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 RUN_WAIT_S = 300
 _NAMESPACES = ("unshare", "--net", "--mount", "nft", "add", "table", "inet", "probe")
 HAS_NAMESPACES = not missing_tools() and subprocess.run(_NAMESPACES, capture_output=True).returncode == 0

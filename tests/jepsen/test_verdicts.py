@@ -9,11 +9,13 @@ import time
 from pathlib import Path
 
 import pytest
-from history_builder import History, S
 
 from jepsen_tests.backups import Backup
 from jepsen_tests.history import NEMESIS, calls_of, merge, read_events
 from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, check_history
+from tests.jepsen.history_builder import History, S
+
+pytestmark = pytest.mark.slow
 
 
 def judged_with_backup(workload: str, before: History, restored: History) -> str:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from history_builder import History, S
 
 from jepsen_tests.backups import Backup, check_backup
 from jepsen_tests.history import Call, calls_of
 from jepsen_tests.planted_bugs import planted_runs
 from jepsen_tests.workloads import WORKLOADS
 from jepsen_tests.workloads.workload import resolve_findings
+from tests.jepsen.history_builder import History, S
+
+pytestmark = pytest.mark.slow
 
 
 def calls(history: History) -> list[Call]:

@@ -26,9 +26,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from terminals import Terminal
-
 from raftcoord import Client, aio
+from tests.manual.terminals import Terminal
 
 _BLOCK = re.compile(
     r"^(?P<notes>(?:<!-- [^\n]+ -->\n+)*)"

@@ -25,13 +25,12 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from pages import Block, Reader
-from terminals import Terminal
-
 from raftcoord import Admin, Client, Pub, Queue, Variable
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.server.config.peers import expand_ranges
+from tests.manual.pages import Block, Reader
+from tests.manual.terminals import Terminal
 
 BIN: Final = Path(sys.executable).parent
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -11,11 +11,12 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from pages import pattern_of
 
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
+from tests.manual.pages import pattern_of
 
-pytest_plugins = ["manual_cluster"]
+pytestmark = pytest.mark.slow
+
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PRINTS = "\n\nPrints:\n"

@@ -11,12 +11,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
-from pages import Reader, blocks_of, pattern_of
 
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.local.ports import LOOPBACK, ReservedPort, reserve
+from tests.manual.pages import Reader, blocks_of, pattern_of
 
-pytest_plugins = ["manual_cluster"]
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).resolve().parents[2]
 MANUAL_ADDRESS = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"

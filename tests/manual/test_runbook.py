@@ -8,13 +8,14 @@ from pathlib import Path
 
 import click
 import pytest
-from pages import blocks_of
-from runbook import ROOT, Administrator, Machines
 
 from raftcoord.cli.app import cli
 from raftcoord.local.lifeline import Lifeline
+from tests.manual.pages import blocks_of
+from tests.manual.runbook import ROOT, Administrator, Machines
 
-pytest_plugins = ["manual_cluster"]
+pytestmark = pytest.mark.slow
+
 
 # Pages that leave the cluster in its initial state come first, so that the next page can reuse it.
 ORDER = ("systemd", "monitoring", "quotas", "sizing", "membership", "upgrades")

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 
 import pytest
-from searches import INCOMPLETE, MODEL, QUICK, missing_tools, run_search
+
+from tests.model.searches import INCOMPLETE, MODEL, QUICK, missing_tools, run_search
+
+pytestmark = pytest.mark.slow
 
 needs_spin = pytest.mark.skipif(bool(missing_tools()), reason=f"not installed: {', '.join(missing_tools())}")
 

@@ -15,8 +15,16 @@ from typing import Any, Final, TypeAlias
 
 from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
-from machine_harness import by_leader, entry
-from random_operations import (
+
+from raftcoord.machine import Applied, Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.queue.operations import Claim, ClaimMany, Place
+from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import ExpireSessions, OpenSession
+from tests.support.machine_harness import by_leader, entry
+from tests.support.random_operations import (
     KIND_NAMES,
     LOGGED,
     Answered,
@@ -27,14 +35,6 @@ from random_operations import (
     kind_of,
     weighted,
 )
-
-from raftcoord.machine import Applied, Machine
-from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim, ClaimMany, Place
-from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.quota import QuotaState
-from raftcoord.protocol.requests import Command
-from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 
 TTL_MS: Final = 1000
 UNKNOWN_SESSION: Final = 999_999  # a session id that never exists

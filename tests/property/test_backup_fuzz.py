@@ -11,8 +11,6 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from machine_harness import Harness, snapshot
 
 from raftcoord.backup.backup_file import BackupError, open_backup
 from raftcoord.cli.app import run
@@ -21,6 +19,10 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable.operations import Set
 from raftcoord.storage.snapshot.file_format import ChunkWriter, SnapshotHeader
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import Harness, snapshot
+
+pytestmark = pytest.mark.slow
 
 INFO = {
     "taken_at_ms": 1_790_000_000_000,

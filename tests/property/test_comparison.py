@@ -9,10 +9,10 @@ from typing import Any
 import msgpack
 from hypothesis import example, given
 from hypothesis import strategies as st
-from value_strategies import BLOBS, VALUES, no_deadline
 
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.values import pack_value
+from tests.support.value_strategies import BLOBS, VALUES, no_deadline
 
 BEFORE, SINCE = 2, 3  # cluster versions
 HOUR = datetime.timezone(datetime.timedelta(hours=1))

@@ -10,8 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 import pytest
-from machine_actions import played, steps_of_seed
-from machine_harness import Harness, by_leader, restored, snapshot
 
 from raftcoord.machine import frozen_list, sharded_dict, sorted_list
 from raftcoord.machine.deadlines import Deadlines
@@ -23,6 +21,10 @@ from raftcoord.objects.queue.chunked_deque import ChunkedDeque
 from raftcoord.objects.queue.queue import DedupKeys
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
+from tests.property.machine_actions import played, steps_of_seed
+from tests.support.machine_harness import Harness, by_leader, restored, snapshot
+
+pytestmark = pytest.mark.slow
 
 
 def use_tiny_parts(monkeypatch: pytest.MonkeyPatch, length: int) -> None:

@@ -12,10 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
 import pytest
-from history_helpers import done, lost, naive
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
 
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.testing.linearizability import UNKNOWN, Model, Operation, Result, Verdict, check
@@ -47,6 +45,8 @@ from raftcoord.testing.queue_model import (
     TakeBatch,
     check_queue,
 )
+from tests.support.history_helpers import done, lost, naive
+from tests.support.hypothesis_profiles import examples
 
 WAITS: Final = object()
 

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from machine_harness import Client, Harness
 
 from raftcoord.objects.lock import state
 from raftcoord.objects.lock.operations import Acquire, Release, Status, Waiters
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.sessions import Cancel
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import Client, Harness
 
 NAMES = [b"a", b"b", b"c", b"d"]
 Choose = Callable[[Sequence[Any]], Any]

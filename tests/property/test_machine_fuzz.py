@@ -9,15 +9,17 @@ import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from machine_actions import FOCUSES, Act, Player, Step, played, steps, steps_of_seed
-from machine_harness import entry, snapshot
-from random_operations import LOGGED, READS, kind_of
 
 from raftcoord.machine import Machine, MachineError
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, WaitOperation, name_of
+from tests.property.machine_actions import FOCUSES, Act, Player, Step, played, steps, steps_of_seed
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import entry, snapshot
+from tests.support.random_operations import LOGGED, READS, kind_of
+
+pytestmark = pytest.mark.slow
 
 JUNK = st.recursive(
     st.none()

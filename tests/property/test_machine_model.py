@@ -23,23 +23,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from hypothesis_profiles import examples
-from machine_actions import (
-    FOCUSES,
-    Acked,
-    Act,
-    Fill,
-    Focus,
-    Open,
-    Pass,
-    Player,
-    Restore,
-    Step,
-    steps_of,
-    steps_of_seed,
-)
-from machine_harness import by_leader, entry, restored, snapshot
-from random_operations import Template, questions
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
@@ -58,6 +41,25 @@ from raftcoord.simulator.kinds.queue_model import Queues
 from raftcoord.simulator.model.store import Model, OperationResult, Session, Wait, compare
 from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from raftcoord.testing.raft_checks.probe import size_of_store
+from tests.property.machine_actions import (
+    FOCUSES,
+    Acked,
+    Act,
+    Fill,
+    Focus,
+    Open,
+    Pass,
+    Player,
+    Restore,
+    Step,
+    steps_of,
+    steps_of_seed,
+)
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import by_leader, entry, restored, snapshot
+from tests.support.random_operations import Template, questions
+
+pytestmark = pytest.mark.slow
 
 QUEUE_NAMES = [b"a", b"b"]
 READ_EVERY = 4  # reads dominate the run time, so only a quarter of them run after each step

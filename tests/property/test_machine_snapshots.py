@@ -22,16 +22,28 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from machine_actions import FOCUSES, OPENED, Expire, Open, Player, Step, played, steps, steps_of_seed
-from machine_harness import restored
-from machine_harness import snapshot as whole
-from random_operations import questions
 
 from raftcoord.machine import Machine, snapshot
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.errors import Code
 from raftcoord.testing.raft_checks.probe import size_of_store
+from tests.property.machine_actions import (
+    FOCUSES,
+    OPENED,
+    Expire,
+    Open,
+    Player,
+    Step,
+    played,
+    steps,
+    steps_of_seed,
+)
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import restored
+from tests.support.machine_harness import snapshot as whole
+from tests.support.random_operations import questions
+
+pytestmark = pytest.mark.slow
 
 HEADER_BYTES = 300
 CODES = {int(code) for code in Code}

@@ -13,9 +13,6 @@ import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from machine_harness import Client, Harness, by_leader
-from random_operations import LOGGED, READS, Answered, Choose, any_operation, in_order
 
 from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.event import operations as event
@@ -32,6 +29,9 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.sessions import CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import Client, Harness, by_leader
+from tests.support.random_operations import LOGGED, READS, Answered, Choose, any_operation, in_order
 
 MARK = b"hidden"
 HIDDEN = [pack_name(name) for name in ("hidden/1", ("hidden", "jobs/1"), ("jobs\0", "hidden"))]

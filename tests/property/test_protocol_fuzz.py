@@ -10,15 +10,6 @@ import msgpack
 import msgspec
 from hypothesis import example, given
 from hypothesis import strategies as st
-from value_strategies import (
-    BLOBS,
-    INTS,
-    PLAIN,
-    SCALARS,
-    TEXT,
-    VALUES,
-    no_deadline,
-)
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -32,6 +23,15 @@ from raftcoord.protocol.requests import (
     validate_operation,
 )
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from tests.support.value_strategies import (
+    BLOBS,
+    INTS,
+    PLAIN,
+    SCALARS,
+    TEXT,
+    VALUES,
+    no_deadline,
+)
 
 REQUESTS = Machine(KINDS).requests
 TAGS = st.sampled_from(sorted(map(tag_of, REQUESTS)))

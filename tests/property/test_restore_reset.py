@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 from hypothesis import given, settings
-from hypothesis_profiles import examples
-from machine_actions import Open, Step, played, steps, steps_of_seed
-from machine_harness import by_leader, entry, restored
-from machine_harness import snapshot as whole
 
 from raftcoord.machine import Machine
 from raftcoord.machine.snapshot import read_values
 from raftcoord.protocol.sessions import ExpireSessions
+from tests.property.machine_actions import Open, Step, played, steps, steps_of_seed
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import by_leader, entry, restored
+from tests.support.machine_harness import snapshot as whole
 
 NUMBER = 1_700_000_000_000_000
 

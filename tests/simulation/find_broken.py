@@ -7,11 +7,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from broken import VARIANTS, Variant
-
 from raftcoord.simulator.scenarios.generate import PROFILES, generate
 from raftcoord.simulator.scenarios.scenario import Scenario
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.broken import VARIANTS, Variant
 
 LIVENESS = frozenset({"liveness", "progress"})
 

@@ -7,12 +7,11 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from process_helpers import new_process, pass_time
-
 from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork, SimListener, SimNetwork
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.scheduler import Scheduler
+from tests.simulation.process_helpers import new_process, pass_time
 
 LATENCY_S = 0.001
 PORT = 7

@@ -14,6 +14,8 @@ from raftcoord.simulator.batch import load_patch, run_batch
 from raftcoord.simulator.simulation import Result
 from raftcoord.testing.world.violation import Violation
 
+pytestmark = pytest.mark.slow
+
 PATCH = """
 import contextlib
 from unittest import mock

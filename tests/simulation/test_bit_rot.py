@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from simulated_host import Host, fill
 
 from raftcoord.simulator.faults.bit_rot import (
     JOURNAL,
@@ -17,6 +16,9 @@ from raftcoord.simulator.faults.bit_rot import (
 from raftcoord.simulator.faults.damage import SHAPES, choose_damage, hides_recent_writes
 from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.snapshot.store import SnapshotDamaged
+from tests.simulation.simulated_host import Host, fill
+
+pytestmark = pytest.mark.slow
 
 SEEDS = range(60)
 

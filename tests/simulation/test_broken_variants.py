@@ -13,10 +13,12 @@ import re
 from pathlib import Path
 
 import pytest
-from broken import VARIANTS
 
 from raftcoord.simulator.scenarios.generate import PROFILES
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.broken import VARIANTS
+
+pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 201
 SOON = {  # by profile: the first seed that catches each variant

@@ -7,8 +7,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from broken import VARIANTS
-from small_scenarios import OTHER_CALLS, after_run, calling, steps
 
 from raftcoord import aio
 from raftcoord.machine import Machine
@@ -21,6 +19,10 @@ from raftcoord.simulator.clients import ClientHost
 from raftcoord.simulator.records import Outcome
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.broken import VARIANTS
+from tests.simulation.small_scenarios import OTHER_CALLS, after_run, calling, steps
+
+pytestmark = pytest.mark.slow
 
 SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
 

@@ -15,6 +15,8 @@ from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, 
 from raftcoord.simulator.simulation import simulate
 from raftcoord.sync import loop_thread
 
+pytestmark = pytest.mark.slow
+
 EXPIRED_S = 10  # time for the sessions of commands to expire
 
 

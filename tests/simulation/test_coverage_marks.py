@@ -11,6 +11,8 @@ from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.raft_checks import coverage_marks
 from raftcoord.testing.world.scheduler import seeded_rng
 
+pytestmark = pytest.mark.slow
+
 REACHED_BY = {
     coverage_marks.APPLIED_DURING_SNAPSHOT: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
     coverage_marks.ROLLOVER_DURING_SNAPSHOT: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),

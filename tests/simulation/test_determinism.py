@@ -6,8 +6,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from raftcoord.objects.queue.failure_handle import reason_of
 from raftcoord.simulator.os_patches import with_os_patches
+
+pytestmark = pytest.mark.slow
 
 SEEDS = (87, 107)  # two of the fastest
 RECOVERY_SEED = 1

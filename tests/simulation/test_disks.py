@@ -8,14 +8,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from process_helpers import finish, pass_time
-from simulated_host import Host, fill
 
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.testing.world.disk import FAILPOINTS, OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.scheduler import seeded_rng
+from tests.simulation.process_helpers import finish, pass_time
+from tests.simulation.simulated_host import Host, fill
+
+pytestmark = pytest.mark.slow
 
 PATH = "/data/file"
 SEEDS = range(40)

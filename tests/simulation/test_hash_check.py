@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from broken import VARIANTS
-from small_scenarios import calling
 
 from raftcoord.simulator.checks.state_machine import StateChecks
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.broken import VARIANTS
+from tests.simulation.small_scenarios import calling
+
+pytestmark = pytest.mark.slow
 
 
 def test_hash_check_stops_diverged_replica_in_simulation(monkeypatch: pytest.MonkeyPatch) -> None:

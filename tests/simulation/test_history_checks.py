@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from call_history_builder import History
 
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
 from raftcoord.simulator.kinds.limit import check_rates
 from raftcoord.simulator.records import Outcome
 from raftcoord.testing.world.violation import Violation
+from tests.simulation.call_history_builder import History
 
 
 class TestVariables:

@@ -6,8 +6,12 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import raftcoord
 from raftcoord.simulator.checks.invariants import INVARIANTS
+
+pytestmark = pytest.mark.slow
 
 PACKAGE = Path(raftcoord.__file__).parent
 SOURCES = PACKAGE / "simulator", PACKAGE / "testing" / "world", PACKAGE / "testing" / "raft_checks"

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from small_scenarios import fault, open_world, scenario
 
 from raftcoord.simulator.checked_world import CheckedWorld
+from tests.simulation.small_scenarios import fault, open_world, scenario
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -7,11 +7,13 @@ import errno
 from typing import Any
 
 import pytest
-from host_pair import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
 
 from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork
 from raftcoord.testing.world.scheduler import seeded_rng
+from tests.simulation.host_pair import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
+
+pytestmark = pytest.mark.slow
 
 SEEDS = range(20)
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from host_pair import BACK, FORTH, LATENCY_S, Pair, Recorder
 
 from raftcoord.testing.world.network import RESET_S
+from tests.simulation.host_pair import BACK, FORTH, LATENCY_S, Pair, Recorder
+
+pytestmark = pytest.mark.slow
 
 SEEDS = range(10)
 CHUNK = bytes(8192)

@@ -2,11 +2,13 @@
 
 import msgspec
 import pytest
-from broken import VARIANTS
-from small_scenarios import calling
 
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.broken import VARIANTS
+from tests.simulation.small_scenarios import calling
+
+pytestmark = pytest.mark.slow
 
 THREADS = {
     "omitted_limits_are_reset": (

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from small_scenarios import calling
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -24,6 +23,9 @@ from raftcoord.simulator.kinds import THEMES
 from raftcoord.simulator.scenarios.generate import PROFILES
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
 from raftcoord.simulator.simulation import simulate
+from tests.simulation.small_scenarios import calling
+
+pytestmark = pytest.mark.slow
 
 NOT_HERE = {
     Claim,  # sent only to clusters of version 1

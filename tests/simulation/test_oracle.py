@@ -6,8 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_raft_cluster import rejects
-from log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.event import operations as event
@@ -23,6 +21,8 @@ from raftcoord.protocol.requests import Command
 from raftcoord.simulator.checks.oracle import Oracle
 from raftcoord.simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from raftcoord.testing.world.violation import Violation
+from tests.simulation.fake_raft_cluster import rejects
+from tests.simulation.log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
 
 
 def _result(code: int, payload: Any) -> Falsify:

@@ -8,11 +8,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from process_helpers import START_S, finish, new_process, pass_time
 
 from raftcoord.testing.world.process import ITERATION_S, SimClock
 from raftcoord.testing.world.scheduler import Scheduler
 from raftcoord.testing.world.violation import Violation
+from tests.simulation.process_helpers import START_S, finish, new_process, pass_time
+
+pytestmark = pytest.mark.slow
 
 
 class TestIterations:

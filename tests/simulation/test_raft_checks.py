@@ -6,11 +6,11 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import pytest
-from fake_raft_cluster import Cluster, View, rejects
 
 from raftcoord.peers import messages as m
 from raftcoord.simulator.checks.disk import check_no_torn_tail
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.simulation.fake_raft_cluster import Cluster, View, rejects
 
 
 class TestLeaders:

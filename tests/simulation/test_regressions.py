@@ -13,6 +13,8 @@ import pytest
 from raftcoord.simulator.scenarios.scenario import decode
 from raftcoord.simulator.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 SCENARIOS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 
 

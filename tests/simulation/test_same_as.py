@@ -12,6 +12,8 @@ import pytest
 
 import raftcoord
 
+pytestmark = pytest.mark.slow
+
 SEED = 87  # one of the fastest
 
 

@@ -7,7 +7,6 @@ from collections import Counter
 
 import msgspec
 import pytest
-from small_scenarios import fault, scenario
 
 from raftcoord.peers import messages as m
 from raftcoord.simulator.checked_host import config_of, replica_names
@@ -30,6 +29,9 @@ from raftcoord.simulator.scenarios.scenario import (
 )
 from raftcoord.simulator.simulation import validate_scenario
 from raftcoord.testing.world.disk import FAILPOINTS
+from tests.simulation.small_scenarios import fault, scenario
+
+pytestmark = pytest.mark.slow
 
 SEEDS = 400
 ONLY_DIRECTED = {

@@ -9,6 +9,8 @@ import pytest
 from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
+pytestmark = pytest.mark.slow
+
 
 def test_simulation_scheduler_runs_events_by_time_then_insertion_order() -> None:
     scheduler = Scheduler()

@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from small_scenarios import fault, scenario, steps
 
 from raftcoord.objects.variable.state import Variables
 from raftcoord.simulator import shrink
@@ -16,6 +15,9 @@ from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario
 from raftcoord.simulator.shrink import Shrinker
 from raftcoord.simulator.simulation import Result, simulate
 from raftcoord.testing.world.violation import Violation
+from tests.simulation.small_scenarios import fault, scenario, steps
+
+pytestmark = pytest.mark.slow
 
 Fails = Callable[[Scenario], bool]
 

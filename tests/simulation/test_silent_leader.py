@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from small_scenarios import after_run, fault
 
 from raftcoord.client.core import Core
 from raftcoord.client.net.standby import StandbyConnections
 from raftcoord.simulator.records import Record, succeeded
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from tests.simulation.small_scenarios import after_run, fault
+
+pytestmark = pytest.mark.slow
 
 FAULT_MS = 2500
 OUTAGE_MS = 6000

@@ -6,13 +6,15 @@ import re
 from pathlib import Path
 
 import pytest
-from small_scenarios import fault, scenario
 
 from raftcoord.cli.exits import Exit
 from raftcoord.simulator.command import run
 from raftcoord.simulator.scenarios.scenario import Scenario, decode, encode
 from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.world.scheduler import Scheduler
+from tests.simulation.small_scenarios import fault, scenario
+
+pytestmark = pytest.mark.slow
 
 SEED = 87  # one of the fastest
 SEEDS = (106, 107)

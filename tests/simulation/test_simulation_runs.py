@@ -9,8 +9,6 @@ import sys
 from typing import Any
 
 import pytest
-from broken import VARIANTS
-from small_scenarios import after_run, fault, scenario
 
 from raftcoord.simulator.checked_world import CheckedWorld
 from raftcoord.simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
@@ -21,6 +19,8 @@ from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, 
 from raftcoord.simulator.simulation import Result, simulate
 from raftcoord.simulator.trace import KEPT_LINES, Trace
 from raftcoord.testing.world.disk import FAILPOINTS
+from tests.simulation.broken import VARIANTS
+from tests.simulation.small_scenarios import after_run, fault, scenario
 
 COMPACTING: dict[str, Any] = {
     "snapshot_log_entries": 8,

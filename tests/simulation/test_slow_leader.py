@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from small_scenarios import after_run, fault, steps
 
 from raftcoord.server.leader import slow_disk_transfer
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
+from tests.simulation.small_scenarios import after_run, fault, steps
+
+pytestmark = pytest.mark.slow
 
 RUN_MS = 50_000
 FACTOR = 500  # an fsync takes about 150 ms

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
-from small_scenarios import after_run, calling, fault, open_world, scenario
 
 from raftcoord import aio
 from raftcoord.machine import Machine, SessionView
@@ -40,6 +39,9 @@ from raftcoord.testing.raft_checks.read_index import (
 )
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
+from tests.simulation.small_scenarios import after_run, calling, fault, open_world, scenario
+
+pytestmark = pytest.mark.slow
 
 SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from machine_harness import snapshot
-
 from raftcoord.backup.backup_file import BackupInfo, BackupWriter
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.storage.snapshot.file_format import ChunkWriter, SnapshotHeader
+from tests.support.machine_harness import snapshot
 
 TAKEN_AT_MS = 1_790_000_000_000
 EMPTY = Machine(KINDS)

@@ -1,7 +1,6 @@
 """Celery apps, workers and schedulers for the integration tests."""
 
 import contextlib
-import os
 import uuid
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from benchmarks.tasks.app import add
 from benchmarks.tasks.brokers import Broker, Program
 from raftcoord.celery.beat import Scheduler
 
-_TESTS = Path(__file__).resolve().parents[1]
+_ROOT = Path(__file__).resolve().parents[2]
 
 
 def make_shop(url):
@@ -30,11 +29,10 @@ def app_at(address, make_app=make_shop):
 
 
 def worker_of(app, module, log, *options, **environment):
-    """Run a worker for the `app` of a module in `tests/integration`, with the broker of `app`."""
-    path = os.pathsep.join(str(_TESTS / name) for name in ("integration", "support"))
+    """Run a worker for the `app` of a module, with the broker of `app`."""
     arguments = ("--app", f"{module}:app", "worker", *options)
     broker = Broker(app.conf.broker_url, "")
-    return contextlib.closing(Program(broker, log, *arguments, PYTHONPATH=path, **environment))
+    return contextlib.closing(Program(broker, log, *arguments, PYTHONPATH=str(_ROOT), **environment))
 
 
 def beat_of(app, **entries):

@@ -9,12 +9,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from autojump_loop import LoopClock, let_pass, until
-from autojump_loop import run as run_jumping
-from engine_driver import EngineUser
-from loopback import free_addresses
-from manual_replica import Values
-from manual_world import Fate
 from msgspec.structs import replace
 
 from raftcoord.machine.snapshot import SnapshotSuperseded
@@ -23,6 +17,12 @@ from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineConfig, NotLeaderError
 from raftcoord.runtime import LoopNetwork, Runtime
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.autojump_loop import run as run_jumping
+from tests.support.engine_driver import EngineUser
+from tests.support.loopback import free_addresses
+from tests.support.manual_replica import Values
+from tests.support.manual_world import Fate
 
 
 class SlowValues(Values):

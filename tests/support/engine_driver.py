@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from manual_world import Fate
-
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
+from tests.support.manual_world import Fate
 
 
 class EngineUser:

@@ -15,7 +15,6 @@ from inspect import signature
 from types import TracebackType
 from typing import Any
 
-from autojump_loop import LoopClock, let_pass
 from msgspec.structs import replace
 
 import raftcoord
@@ -32,6 +31,7 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, enc
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import operation_converter
 from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
+from tests.support.autojump_loop import LoopClock, let_pass
 
 _operation = operation_converter(Machine(KINDS).requests)
 

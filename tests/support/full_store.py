@@ -2,9 +2,8 @@
 
 import contextlib
 
-from waiting import eventually
-
 from raftcoord import Event, StoreFull, Variable
+from tests.support.waiting import eventually
 
 STORE_BYTES_MAX = 1_000_000
 

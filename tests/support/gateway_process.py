@@ -14,8 +14,8 @@ import tempfile
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from strict_run import WARNING_OPTIONS
-from waiting import eventually
+from tests.support.strict_run import WARNING_OPTIONS
+from tests.support.waiting import eventually
 
 TIMEOUT_S = 90
 _MAIN = """

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_replica import Peer, Request, ok
 
 import raftcoord
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.protocol import sessions
+from tests.support.fake_replica import Peer, Request, ok
 
 # Python only warns about an interrupted destructor or a coroutine that was never awaited.
 pytestmark = [

@@ -9,8 +9,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
 
-from machine_harness import by_leader, entry
-
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.state import ClientSession
@@ -23,6 +21,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command, Request, request_decoder
 from raftcoord.protocol.values import pack_value
 from raftcoord.runtime import Runtime
+from tests.support.machine_harness import by_leader, entry
 
 QUEUE, LOCK, SUM, TOPIC = pack_value("q"), pack_value("l"), pack_value("n"), pack_value("t")
 

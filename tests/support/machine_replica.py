@@ -1,11 +1,10 @@
 """A fake replica that is backed by a real state machine at a chosen cluster version."""
 
-from fake_replica import answer, welcome
-from machine_harness import Harness, by_leader
-
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE
+from tests.support.fake_replica import answer, welcome
+from tests.support.machine_harness import Harness, by_leader
 
 
 def harness_at(version=THIS_RELEASE.max_version):

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from manual_replica import OurReplica
-from manual_world import World
+from tests.support.manual_replica import OurReplica
+from tests.support.manual_world import World
 
 
 @contextlib.contextmanager

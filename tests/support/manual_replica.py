@@ -11,9 +11,6 @@ import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from engine_driver import EngineUser
-from manual_world import Message, World, Write
-
 from raftcoord.peers import messages as m
 from raftcoord.peers.transport import PeerTransport
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
@@ -24,6 +21,8 @@ from raftcoord.runtime import Runtime
 from raftcoord.runtime.network import ProtocolFactory
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.engine_driver import EngineUser
+from tests.support.manual_world import Message, World, Write
 
 if TYPE_CHECKING:
     from _typeshed import SupportsLenAndGetItem

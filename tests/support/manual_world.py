@@ -15,7 +15,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from manual_replica import OurReplica
+    from tests.support.manual_replica import OurReplica
 
 Message = dict[str, Any]
 Link = tuple[str, str]  # sender, receiver

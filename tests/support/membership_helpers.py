@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from autojump_loop import until
-from engine_cluster import Cluster, Member
-
 from raftcoord.members.membership import MembershipChange, add_member
+from tests.support.autojump_loop import until
+from tests.support.engine_cluster import Cluster, Member
 
 
 def add(name: str, member: Member, *, learner: bool = False) -> MembershipChange:

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 import msgpack
-from autojump_loop import LoopClock, jumping_loop
-from manual_replica import SeededRng
 from msgspec.structs import replace
 
 from raftcoord.members.address_book import AddressBook
@@ -27,6 +25,8 @@ from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, jumping_loop
+from tests.support.manual_replica import SeededRng
 
 FRAME_BYTES_MAX = 256 * 1024
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import msgspec
-from autojump_loop import until
-from engine_cluster import Cluster, Member
 
 from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import until
+from tests.support.engine_cluster import Cluster, Member
 
 
 async def wipe_data_directory(member: Member) -> None:

@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
-from autojump_loop import LoopClock, jumping_loop, until
-from loopback import free_addresses
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -21,6 +19,8 @@ from raftcoord.runtime import Runtime
 from raftcoord.runtime.tls import client_context
 from raftcoord.server.config.settings import ServerConfig, validate_config
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, jumping_loop, until
+from tests.support.loopback import free_addresses
 
 NAME = pack_name("a name")
 VALUE = pack_value("a value")

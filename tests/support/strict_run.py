@@ -22,8 +22,6 @@ WARNING_OPTIONS: Final = ("-Werror", *(f"-Wignore::{category}" for category in _
 
 # The start of each allowed skip message, and why CI may skip that test.
 ALLOWED_SKIPS: Final = {
-    "`make package` has Helm": "the release stage runs it",
-    "make test-kubernetes": "a release step, which needs a Kubernetes API server",
     "`make gateway-limits` runs it": "takes minutes; CI runs a smaller size",
     "needs Porcupine": "an optional second checker that no package manager has",
     "because it can": "tests that a chaos test can skip",

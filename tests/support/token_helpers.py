@@ -5,10 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from server_harness import (
-    RawClient,
-    session_options,
-)
 
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
@@ -16,6 +12,10 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
+from tests.support.server_harness import (
+    RawClient,
+    session_options,
+)
 
 SECRET = "a secret of replicas"
 KEY = bytes(range(32))

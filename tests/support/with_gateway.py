@@ -6,9 +6,8 @@ import os
 import subprocess
 import sys
 
-from gateway_process import GatewayProcess
-
 from raftcoord import LocalCluster
+from tests.support.gateway_process import GatewayProcess
 
 if __name__ == "__main__":
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}

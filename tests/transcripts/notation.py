@@ -25,7 +25,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, get_type_hints
 
 import msgspec
-from machine_harness import apply_beside_snapshot
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.barrier import operations as barrier
@@ -43,6 +42,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Blob, Blobs, Name, Operation, WaitOperation, name_of
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from tests.support.machine_harness import apply_beside_snapshot
 
 _INDENT = "    "
 _TTL_MS = 10_000

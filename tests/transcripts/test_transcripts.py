@@ -8,9 +8,9 @@ import difflib
 from pathlib import Path
 
 import pytest
-from notation import Player
 
 from raftcoord.objects.kinds import KINDS
+from tests.transcripts.notation import Player
 
 _DIRECTORY = Path(__file__).parent
 _TRANSCRIPTS = sorted(_DIRECTORY.glob("*.txt"))

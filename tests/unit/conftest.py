@@ -1,39 +1,20 @@
-"""Shared fixtures, and a hook that runs async tests on an event loop with virtual time."""
+"""Shared fixtures, and the hook that runs async tests on an event loop with virtual time."""
 
 from __future__ import annotations
 
-import inspect
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import pytest
-from autojump_loop import LoopClock, run
-from engine_cluster import Cluster, cluster
-from loopback import free_addresses
-from machine_harness import Client, Harness
-from server_harness import serving, serving_three
 
 from raftcoord.server import frontend
 from raftcoord.server.replica import ReplicaServer
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run an async test, entering fixtures that are async context managers on the same loop."""
-    test = pyfuncitem.obj
-    if not inspect.iscoroutinefunction(test):
-        return None
-
-    async def work() -> None:
-        async with AsyncExitStack() as stack:
-            arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
-            for name, value in arguments.items():
-                if isinstance(value, AbstractAsyncContextManager):
-                    arguments[name] = await stack.enter_async_context(value)
-            await test(**arguments)
-
-    run(work())
-    return True
+from tests.support.async_tests import pytest_pyfunc_call as pytest_pyfunc_call
+from tests.support.autojump_loop import LoopClock
+from tests.support.engine_cluster import Cluster, cluster
+from tests.support.loopback import free_addresses
+from tests.support.machine_harness import Client, Harness
+from tests.support.server_harness import serving, serving_three
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import sys
 from collections import Counter, defaultdict
 from fnmatch import fnmatch
 
-from disk_sweep.judge import Outcome
-from disk_sweep.trials import GROUPS, run_group
+from tests.disk_faults.disk_sweep.judge import Outcome
+from tests.disk_faults.disk_sweep.trials import GROUPS, run_group
 
 _NAME_WIDTH = max(map(len, GROUPS))
 

@@ -20,8 +20,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from disk_sweep.directory import Files, Promise, shrink_reserves, subdirectories
-from disk_sweep.faults import NO_FAULT, Fault
 from raftcoord import aio
 from raftcoord.members.membership import add_member
 from raftcoord.runtime import Runtime
@@ -30,6 +28,8 @@ from raftcoord.testing.world.hosts import CLIENT_PORT, PEER_PORT, ReplicaHost, S
 from raftcoord.testing.world.network import HostNetwork
 from raftcoord.testing.world.process import Process, SimClock
 from raftcoord.testing.world.world import World
+from tests.disk_faults.disk_sweep.directory import Files, Promise, shrink_reserves, subdirectories
+from tests.disk_faults.disk_sweep.faults import NO_FAULT, Fault
 
 SEGMENT_BYTES: Final = 64 * 1024
 WINDOW_S: Final = 1.0  # the manual's bound on the lag of `synced`

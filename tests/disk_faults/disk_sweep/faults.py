@@ -10,7 +10,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from disk_sweep.directory import ARCHIVES, PAGE_BYTES, SECTOR_BYTES, Files, batches, used_segments
+from tests.disk_faults.disk_sweep.directory import (
+    ARCHIVES,
+    PAGE_BYTES,
+    SECTOR_BYTES,
+    Files,
+    batches,
+    used_segments,
+)
 
 BIT_FLIPPED: Final = "bit flipped"
 UNREADABLE: Final = "unreadable"

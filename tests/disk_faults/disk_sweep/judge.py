@@ -22,8 +22,25 @@ import traceback
 from enum import Enum
 from typing import Final, NamedTuple
 
-from disk_sweep.cluster import WINDOW_S, Cluster, State, Synced, bad_sectors_on, files_on, load_disk, running
-from disk_sweep.directory import (
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.raft.startup import recover
+from raftcoord.runtime import Runtime
+from raftcoord.storage.errors import FatalError
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+from raftcoord.testing.world.hosts import SimRng
+from raftcoord.testing.world.violation import Violation
+from tests.disk_faults.disk_sweep.cluster import (
+    WINDOW_S,
+    Cluster,
+    State,
+    Synced,
+    bad_sectors_on,
+    files_on,
+    load_disk,
+    running,
+)
+from tests.disk_faults.disk_sweep.directory import (
     PAGE_BYTES,
     SECTOR_BYTES,
     Batch,
@@ -35,15 +52,7 @@ from disk_sweep.directory import (
     live_files,
     synced_batch,
 )
-from disk_sweep.faults import BIT_FLIPPED, UNREADABLE, Fault
-from raftcoord.machine import Machine
-from raftcoord.objects.kinds import KINDS
-from raftcoord.raft.startup import recover
-from raftcoord.runtime import Runtime
-from raftcoord.storage.errors import FatalError
-from raftcoord.testing.world.faulty_disk import FaultyDisk
-from raftcoord.testing.world.hosts import SimRng
-from raftcoord.testing.world.violation import Violation
+from tests.disk_faults.disk_sweep.faults import BIT_FLIPPED, UNREADABLE, Fault
 
 _SEED: Final = 1000
 _WITHOUT_HOLDERS_S: Final = 1.0  # restarted replicas campaign at once, so this allows many elections

@@ -18,11 +18,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from loopback import free_addresses
-from waiting import eventually
-
-from disk_sweep.cluster import SEGMENT_BYTES, Site, State, Synced, running, value_of
-from disk_sweep.directory import (
+from jepsen_tests.releases import PUBLISHED, unpack
+from raftcoord import Client, Variable
+from raftcoord.admin.observer import fetch_status
+from raftcoord.local.toml_text import toml_text
+from raftcoord.runtime import RealDisk
+from raftcoord.testing.world.hosts import SimServerConfig
+from tests.disk_faults.disk_sweep.cluster import SEGMENT_BYTES, Site, State, Synced, running, value_of
+from tests.disk_faults.disk_sweep.directory import (
     Files,
     batches,
     identity_of,
@@ -31,14 +34,10 @@ from disk_sweep.directory import (
     synced_batch,
     write_directory,
 )
-from disk_sweep.faults import Fault
-from disk_sweep.states import write_without_stale
-from jepsen_tests.releases import PUBLISHED, unpack
-from raftcoord import Client, Variable
-from raftcoord.admin.observer import fetch_status
-from raftcoord.local.toml_text import toml_text
-from raftcoord.runtime import RealDisk
-from raftcoord.testing.world.hosts import SimServerConfig
+from tests.disk_faults.disk_sweep.faults import Fault
+from tests.disk_faults.disk_sweep.states import write_without_stale
+from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
 
 RELEASES: Final = tuple(PUBLISHED)
 FIRST_RELEASE: Final = RELEASES[0]  # has neither `synced` nor healing

@@ -6,10 +6,10 @@ import functools
 from collections.abc import Callable
 from typing import Any, Final
 
-from disk_sweep.cluster import SEGMENT_BYTES, WINDOW_S, Cluster, Site, State, running
-from disk_sweep.directory import used_segments
-from disk_sweep.faults import corrupt_log, emptied_starts
 from raftcoord.testing.world.hosts import PEER_PORT, server_config
+from tests.disk_faults.disk_sweep.cluster import SEGMENT_BYTES, WINDOW_S, Cluster, Site, State, running
+from tests.disk_faults.disk_sweep.directory import used_segments
+from tests.disk_faults.disk_sweep.faults import corrupt_log, emptied_starts
 
 STATES: Final[dict[str, Callable[[], State]]] = {}
 _SEED: Final = 1

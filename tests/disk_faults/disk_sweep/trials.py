@@ -8,13 +8,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from manual_replica import WorstCase
 from msgspec import structs
 
-from disk_sweep import old_releases
-from disk_sweep.cluster import WINDOW_S, Cluster, State, running
-from disk_sweep.directory import Files, identity_of, live_files
-from disk_sweep.faults import (
+from raftcoord.testing.world.violation import Violation
+from tests.disk_faults.disk_sweep import old_releases
+from tests.disk_faults.disk_sweep.cluster import WINDOW_S, Cluster, State, running
+from tests.disk_faults.disk_sweep.directory import Files, identity_of, live_files
+from tests.disk_faults.disk_sweep.faults import (
     NO_FAULT,
     Fault,
     all_faults,
@@ -24,9 +24,9 @@ from disk_sweep.faults import (
     emptied_starts,
     lost_tail,
 )
-from disk_sweep.judge import Judge, Outcome, Verdict
-from disk_sweep.states import STATES
-from raftcoord.testing.world.violation import Violation
+from tests.disk_faults.disk_sweep.judge import Judge, Outcome, Verdict
+from tests.disk_faults.disk_sweep.states import STATES
+from tests.support.manual_replica import WorstCase
 
 _SEED: Final = 3
 _SCRUB_EVERY_S: Final = 0.5

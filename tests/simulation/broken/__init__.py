@@ -40,7 +40,7 @@ Variants without an observable effect do not belong here.
 
 from __future__ import annotations
 
-from broken import (
+from tests.simulation.broken import (
     backups,
     client,
     client_pipelines,
@@ -73,7 +73,7 @@ from broken import (
     token_variants,
     transactions,
 )
-from broken.registry import VARIANTS, Variant, patched, variant
+from tests.simulation.broken.registry import VARIANTS, Variant, patched, variant
 
 __all__ = [
     "VARIANTS",

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.machine.machine import Machine
 from raftcoord.objects.topic.state import Topic, Topics
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.server.admin import backup
 from raftcoord.storage.errors import FatalError
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from broken.registry import patched, variant
 from raftcoord.client.holdings import Holdings
 from raftcoord.client.session import call as calls
 from raftcoord.client.session.dispatcher import Dispatcher
@@ -16,6 +15,7 @@ from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
 from raftcoord.protocol.errors import CallTimeout
+from tests.simulation.broken.registry import patched, variant
 
 # Retries and acknowledgements.
 

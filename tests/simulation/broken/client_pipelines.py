@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.client.pipeline_sender_handle import Backlog
 from raftcoord.protocol.errors import CallTimeout, OutcomeUnknown
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

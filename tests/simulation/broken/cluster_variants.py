@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.machine import Applied, MachineError
 from raftcoord.machine.cluster import ClusterOperations
 from raftcoord.machine.machine import Machine
@@ -15,6 +14,7 @@ from raftcoord.protocol.versions import Release
 from raftcoord.server.admin import upgrade
 from raftcoord.simulator.faults.mixed_versions import Mark
 from raftcoord.storage.journal import journal
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

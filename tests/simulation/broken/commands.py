@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from broken.registry import patched, variant
 from raftcoord.admin import discovery, observer
 from raftcoord.cli import app
 from raftcoord.cli.exits import Exit
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.dask import bridge
 from raftcoord.dask.pub import StoredSub
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

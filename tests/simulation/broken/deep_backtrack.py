@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from broken.registry import patched
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.replication import Replication
+from tests.simulation.broken.registry import patched
 
 
 @contextmanager

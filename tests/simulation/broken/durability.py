@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import Unsynced, patched, variant
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import Role, TurnEvents
 from raftcoord.raft.mark_writer import MarkWriter
@@ -14,6 +13,7 @@ from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.storage.journal import batch_format, files, journal
 from raftcoord.storage.journal.memory_log import hard_state_record
 from raftcoord.storage.journal.segment import Segment, StoredSegment, create_segment
+from tests.simulation.broken.registry import Unsynced, patched, variant
 
 
 @variant

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import Role
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.pysyncobj_adapter import RaftCore
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol import authentication
 from raftcoord.protocol.authentication import ClientAuthExchange
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

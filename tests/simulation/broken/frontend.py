@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.read_index import FollowerReadRounds, LeaderReadRounds, ReadRounds
 from raftcoord.raft.replication import Replication
@@ -15,6 +14,7 @@ from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
+from tests.simulation.broken.registry import patched, variant
 
 # Session TTL.
 

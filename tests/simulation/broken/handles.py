@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.client.deadline import Deadline
 from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.objects.lock.handle import RLock
 from raftcoord.objects.topic.handle import Sub
 from raftcoord.objects.variable import handle as aio_variable
 from raftcoord.objects.variable.operations import Delete
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

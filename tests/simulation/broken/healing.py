@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.replication import Replication
@@ -14,6 +13,7 @@ from raftcoord.storage import bad_sectors, data_directory, eligibility, rejoin, 
 from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.segment import StoredSegment
 from raftcoord.testing.raft_checks.probe import WatchedMachine
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.session.call import Call
 from raftcoord.client.session.keepalive import Heartbeat
@@ -19,6 +18,7 @@ from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.snapshot.transfer import SnapshotReceiver
+from tests.simulation.broken.registry import patched, variant
 
 # In replicas.
 

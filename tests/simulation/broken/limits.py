@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import DONE
 from raftcoord.objects.limit.state import RateLimit, RateLimits
 from raftcoord.simulator.kinds.limit import Limit
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -7,13 +7,13 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.session.state import SessionState
 from raftcoord.peers import transport
 from raftcoord.server.api.reads import Subscribers
 from raftcoord.server.leader.object_expiry import ObjectExpirer
+from tests.simulation.broken.registry import patched, variant
 
 # In clients.
 

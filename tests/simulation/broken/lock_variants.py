@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from broken.registry import patched, variant
 from raftcoord.client import fencing
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.lock.state import Lock, Locks
+from tests.simulation.broken.registry import patched, variant
 
 # Fenced writes.
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broken.registry import patched, variant
 from raftcoord.backup import offline_reader, recover
 from raftcoord.members import diagnosis, eligibility_actions
 from raftcoord.raft import lost_tail
@@ -19,6 +18,7 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_numbers
 from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.repair import proven_log_end, repair_log
+from tests.simulation.broken.registry import patched, variant
 
 
 def _guessing(guess: Callable[[Any, str, SyncedBatch], SyncedBatch | None]) -> AbstractContextManager[Any]:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.machine import session_cleanup
 from raftcoord.machine.context import Context
 from raftcoord.machine.machine import Machine
@@ -21,6 +20,7 @@ from raftcoord.objects.variable.operations import Delete
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
+from tests.simulation.broken.registry import patched, variant
 
 # Sessions.
 

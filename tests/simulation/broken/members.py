@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import Unsynced, patched, variant
 from raftcoord.machine import Machine
 from raftcoord.members import membership
 from raftcoord.members.admission import Admission
@@ -27,6 +26,7 @@ from raftcoord.raft.replication import Replication
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.snapshot.store import SnapshotStore
+from tests.simulation.broken.registry import Unsynced, patched, variant
 
 
 @variant

@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from broken.registry import patched, variant
 from raftcoord.machine.context import Context
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.object_kind import ObjectView
@@ -29,6 +28,7 @@ from raftcoord.objects.topic.state import Topics
 from raftcoord.objects.variable.history import RecentChanges
 from raftcoord.objects.variable.state import Lifetime, Variables
 from raftcoord.protocol.values import pack_value
+from tests.simulation.broken.registry import patched, variant
 
 # Events.
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.server.proposals.batcher import Batcher
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -7,7 +7,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broken.registry import patched, variant
 from raftcoord.machine.outcome import DONE, OK
 from raftcoord.objects.queue import control, deliveries, items
 from raftcoord.objects.queue.batch_handle import BatchItem
@@ -27,6 +26,7 @@ from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
+from tests.simulation.broken.registry import patched, variant
 
 # Claims.
 

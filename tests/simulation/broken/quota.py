@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.brokers import quota as broker_quota
 from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
@@ -24,6 +23,7 @@ from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.leader.quota import Quota
 from raftcoord.server.ops.status import Observation
 from raftcoord.storage.space_reserve import Reserves
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

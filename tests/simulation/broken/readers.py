@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.stale_reads import StaleRead
 from raftcoord.objects.client import names_handle
 from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.server.api.deferred_watches import DeferredWatches
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord import aio
 from raftcoord.objects.lock import announcement_handle
 from raftcoord.objects.lock.election_handle import Election
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import service_handle
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -7,14 +7,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broken.deep_backtrack import cautious_leader
-from broken.registry import patched, variant
 from raftcoord.raft import applier, follower, replication
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.follower import Follower, append_entries
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.replication import Replication
+from tests.simulation.broken.deep_backtrack import cautious_leader
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

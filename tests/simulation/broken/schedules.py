@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from broken.registry import patched, variant
 from raftcoord.objects.schedule import compat_handle, fired
 from raftcoord.objects.schedule.operations import AHEAD_MS_MAX, Turn
 from raftcoord.objects.schedule.state import Schedules
@@ -18,6 +17,7 @@ from raftcoord.server.health.agreed_clock import AgreedClock
 from raftcoord.server.leader import scheduler as scheduler_module
 from raftcoord.server.leader.scheduler import Scheduler
 from raftcoord.server.leader.timekeeper import Timekeeper
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

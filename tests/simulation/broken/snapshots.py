@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.deep_backtrack import leader_that_sends_again
-from broken.registry import Unsynced, patched, variant
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import CopyOnWrite
@@ -20,6 +18,8 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot import store
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
+from tests.simulation.broken.deep_backtrack import leader_that_sends_again
+from tests.simulation.broken.registry import Unsynced, patched, variant
 
 # Storage.
 

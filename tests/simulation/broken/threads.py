@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
 from raftcoord.sync.thread_calls import CallLoop, ThreadCall
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.tokens import Tokens
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.server.api.handshake import HelloHandler
 from raftcoord.server.proposals.batcher import Batcher
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

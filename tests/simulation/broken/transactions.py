@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.registry import patched, variant
 from raftcoord.objects.client.transaction_handle import Transaction
 from raftcoord.objects.queue import admission
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
 from raftcoord.protocol.operation import SEQUENCE_MAX
+from tests.simulation.broken.registry import patched, variant
 
 
 @variant

@@ -10,8 +10,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from autojump_loop import LoopClock, until
-from server_harness import make_config, serving_three
 
 from raftcoord import Admin, NotConnected
 from raftcoord.admin.clusters import find_leader, group_by_cluster
@@ -21,6 +19,10 @@ from raftcoord.members.admission import Admission
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, until
+from tests.support.server_harness import make_config, serving_three
+
+pytestmark = pytest.mark.slow
 
 Status = dict[str, Any]
 

@@ -10,8 +10,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from backup_helpers import EMPTY, TAKEN_AT_MS, write_backup
-from machine_harness import Client, Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.backup import recover, restore
 from raftcoord.backup.backup_file import BackupError, BackupWriter, open_backup
@@ -27,6 +25,8 @@ from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.tokens import SEAL_BYTES
 from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.disk import RealFile
+from tests.support.backup_helpers import EMPTY, TAKEN_AT_MS, write_backup
+from tests.support.machine_harness import Client, Harness, by_leader, entry, restored, snapshot
 
 SEED = 20_240_601
 INITIAL_MEMBERS = {"r1": "i", "r2": "j"}

@@ -13,10 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, until
-from loopback import free_addresses
-from server_harness import free_address, leader_and_followers, leader_of, make_config, serving, serving_three
-from tcp_relay import Relay, listen
 
 from raftcoord import Admin
 from raftcoord.admin.observer import ObserveError, RequestRefused
@@ -27,6 +23,19 @@ from raftcoord.console.health import find_problems
 from raftcoord.runtime import Runtime
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, until
+from tests.support.loopback import free_addresses
+from tests.support.server_harness import (
+    free_address,
+    leader_and_followers,
+    leader_of,
+    make_config,
+    serving,
+    serving_three,
+)
+from tests.support.tcp_relay import Relay, listen
+
+pytestmark = pytest.mark.slow
 
 SECRET = "a secret of the replicas"
 NAMES = ("r1", "r2", "r3")

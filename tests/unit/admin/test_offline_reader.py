@@ -13,7 +13,6 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from hypothesis_profiles import examples
 
 from raftcoord.backup.offline_reader import OfflineReadError, OfflineReplica, open_offline_replica
 from raftcoord.backup.restore import create_data_directory
@@ -25,6 +24,7 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.hypothesis_profiles import examples
 
 PATH = "/data"
 PIECE_BYTES = 1000

@@ -9,19 +9,21 @@ import shlex
 from functools import partial
 
 import pytest
-from autojump_loop import let_pass
-from engine_cluster import cluster, run
-from loopback import free_addresses
-from machine_harness import by_leader, entry
-from membership_helpers import until_voter
 from msgspec.structs import replace
-from rejoin_helpers import settled
 
 from raftcoord.cli.app import run as run_command
 from raftcoord.members.membership import add_member, replace_member
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.simulator.faults.bit_rot import stored_batches
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import let_pass
+from tests.support.engine_cluster import cluster, run
+from tests.support.loopback import free_addresses
+from tests.support.machine_harness import by_leader, entry
+from tests.support.membership_helpers import until_voter
+from tests.support.rejoin_helpers import settled
+
+pytestmark = pytest.mark.slow
 
 WRITES = 12
 GROWS_AT = 6

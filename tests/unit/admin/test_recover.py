@@ -11,7 +11,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from machine_harness import by_leader, entry, snapshot
 
 from raftcoord.backup.backup_file import BackupError
 from raftcoord.backup.recover import compare_data_directories, recover
@@ -27,6 +26,7 @@ from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND, NO_OP
 from raftcoord.storage.rejoin import mark_for_rejoin
+from tests.support.machine_harness import by_leader, entry, snapshot
 
 NOW_MS = 1_790_000_000_000
 

@@ -8,9 +8,6 @@ import contextlib
 import itertools
 
 import pytest
-from backup_helpers import TAKEN_AT_MS, write_backup
-from machine_harness import snapshot
-from machine_replica import harness_at
 
 from raftcoord import Conflict
 from raftcoord.backup.contents import BackupContents, Selection
@@ -22,6 +19,9 @@ from raftcoord.objects.queue.options import TimedOptions, as_map
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set, Ttl
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, pack_value, unpack_value
+from tests.support.backup_helpers import TAKEN_AT_MS, write_backup
+from tests.support.machine_harness import snapshot
+from tests.support.machine_replica import harness_at
 
 JOBS = pack_name("a/jobs")
 NUMBERS = [pack_value(number) for number in range(7)]

@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 import pytest
-from fake_replica import Answers, Peer, Request, answer, nothing, ok, refusal, scripted, welcome
 
 import raftcoord
 from raftcoord.cli.exits import CommandError, Exit
@@ -16,6 +15,7 @@ from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.protocol.errors import Code, LockLost
 from raftcoord.sync.loop_thread import call
+from tests.support.fake_replica import Answers, Peer, Request, answer, nothing, ok, refusal, scripted, welcome
 
 
 def test_cli_lock_ignores_release_timeout_after_command_ends() -> None:

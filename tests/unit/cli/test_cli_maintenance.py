@@ -6,8 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import until
-from server_harness import serving_three
 
 from raftcoord.admin.admin import Comparison
 from raftcoord.admin.observer import ObserveError, RequestRefused
@@ -16,6 +14,8 @@ from raftcoord.cli.commands.maintenance import format_verdict
 from raftcoord.cli.commands.status import _print_summary
 from raftcoord.cli.exits import CommandError
 from raftcoord.protocol.errors import Code
+from tests.support.autojump_loop import until
+from tests.support.server_harness import serving_three
 
 
 def test_cli_verify_names_matching_and_uncompared_replicas() -> None:

@@ -18,8 +18,6 @@ from typing import Any, TextIO
 from unittest import mock
 
 import pytest
-from backup_helpers import EMPTY, write_backup
-from fake_replica import Peer, answer, ok, scripted
 from rich.table import Table
 
 from raftcoord import NotConnected
@@ -33,6 +31,8 @@ from raftcoord.local.replica_process import ProcessState
 from raftcoord.objects.queue import operations as queues
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import VERSION_MARKER, pack_value
+from tests.support.backup_helpers import EMPTY, write_backup
+from tests.support.fake_replica import Peer, answer, ok, scripted
 
 
 class Stopped(Exception):

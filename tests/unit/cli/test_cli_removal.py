@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from fake_replica import Peer, unconnected
-from machine_replica import harness_at, serve
 
 from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
 from raftcoord.objects.latch.operations import CountDown, Wait
 from raftcoord.objects.semaphore.operations import Acquire, Release
 from raftcoord.objects.variable.operations import Set, Watch
 from raftcoord.protocol.values import pack_name
+from tests.support.fake_replica import Peer, unconnected
+from tests.support.machine_replica import harness_at, serve
 
 KEY = pack_name("a/1")
 

@@ -9,11 +9,11 @@ import shlex
 import socket
 
 import pytest
-from server_harness import serving
 
 from raftcoord import LockLost, aio
 from raftcoord.cli.app import run
 from raftcoord.objects.queue import summary
+from tests.support.server_harness import serving
 
 
 async def test_printed_commands_lead_from_top_to_hung_job_and_free_it(tmp_path, capsys, monkeypatch):

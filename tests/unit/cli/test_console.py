@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import until
-from server_harness import serving
 
 from raftcoord import Admin, ClientInfo, ObjectInfo, aio
 from raftcoord.admin.admin import LastRefusal
@@ -26,6 +24,8 @@ from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted
 from raftcoord.objects.client.names_handle import NameScope
 from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sanitize import escape_controls
+from tests.support.autojump_loop import until
+from tests.support.server_harness import serving
 
 HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", "\ud800", "\u2028"]
 

@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import until
-from server_harness import serving
 
 from raftcoord import Admin, ScheduleStatus, aio
 from raftcoord.console.api import Api
@@ -19,6 +17,8 @@ from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.overview import fetch_overview
 from raftcoord.console.schedules import ScheduleView, find_schedule_problems, removal_command
 from raftcoord.console.viewer import SCHEDULES_MAX, Viewer
+from tests.support.autojump_loop import until
+from tests.support.server_harness import serving
 
 
 @contextlib.asynccontextmanager

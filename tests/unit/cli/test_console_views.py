@@ -12,8 +12,6 @@ from typing import Any
 
 import dramatiq
 import pytest
-from autojump_loop import let_pass, until
-from server_harness import serving
 
 from raftcoord import Admin, LockLost, UnsupportedVersion, aio
 from raftcoord.celery.chunks import REFERENCE_KEY
@@ -25,6 +23,8 @@ from raftcoord.console.tasks import find_task
 from raftcoord.console.viewer import ROWS_MAX, Viewer
 from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.autojump_loop import let_pass, until
+from tests.support.server_harness import serving
 
 MANY = COUNTED_ITEMS_MAX + 50
 

@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import run, until
-from server_harness import leader_and_followers, serving_three
 
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.admin.summary import summarize
 from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.health import find_problems, verdict_line
 from raftcoord.protocol.errors import Code
+from tests.support.autojump_loop import run, until
+from tests.support.server_harness import leader_and_followers, serving_three
 
 Statuses = list[dict[str, Any]]
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from server_harness import leader_and_followers, serving, serving_three
 
 from raftcoord import Admin, aio
 from raftcoord.admin import observer
@@ -25,6 +24,7 @@ from raftcoord.protocol.quota import PrefixUsage
 from raftcoord.protocol.usage import Usage, UsageReport
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
+from tests.support.server_harness import leader_and_followers, serving, serving_three
 
 SECRET = "a secret of replicas"
 

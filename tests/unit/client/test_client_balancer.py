@@ -10,16 +10,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from autojump_loop import let_pass, until
-from fake_replica import on_jumping_time
-from server_harness import free_address, leader_and_followers, serving_three
-from tcp_relay import Balancer
 
 from raftcoord import Admin, aio
 from raftcoord.admin.summary import summarize_all
 from raftcoord.client.net.standby import PAUSE_S
 from raftcoord.server.net.connection import ConnectionState
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass, until
+from tests.support.fake_replica import on_jumping_time
+from tests.support.server_harness import free_address, leader_and_followers, serving_three
+from tests.support.tcp_relay import Balancer
+
+pytestmark = pytest.mark.slow
 
 SECRET = "a secret of the replicas"
 with_and_without_token = pytest.mark.parametrize("has_token", [True, False], ids=["token", "no token"])

@@ -7,11 +7,20 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_replica import Peer, connected, lose_session, nothing, scripted, unconnected, waiting, welcome
 
 from raftcoord import aio
 from raftcoord.objects.barrier.operations import Arrive, Break, Leave, Reset
 from raftcoord.protocol.errors import CallTimeout, NotConnected, OutcomeUnknown
+from tests.support.fake_replica import (
+    Peer,
+    connected,
+    lose_session,
+    nothing,
+    scripted,
+    unconnected,
+    waiting,
+    welcome,
+)
 
 _KEY = b"\xa1b"
 

@@ -7,7 +7,6 @@ import random
 from typing import Any
 
 import pytest
-from fake_replica import Answers, Peer, Request, answer, connected, granted, nothing, ok, scripted, waiting
 
 from raftcoord import aio
 from raftcoord.client.session.call import Call
@@ -34,6 +33,18 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import pack_value
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    granted,
+    nothing,
+    ok,
+    scripted,
+    waiting,
+)
 
 
 @connected(answers=nothing)

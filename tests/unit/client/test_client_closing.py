@@ -12,20 +12,6 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from autojump_loop import until
-from fake_replica import (
-    Answers,
-    Peer,
-    Request,
-    answer,
-    connected,
-    elapsed,
-    nothing,
-    ok,
-    refusal,
-    scripted,
-    waiting,
-)
 
 import raftcoord
 from raftcoord import aio
@@ -38,6 +24,20 @@ from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import ClientClosed, Code, LockLost, NotConnected, Rejected, SessionLost
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.loop_thread import call
+from tests.support.autojump_loop import until
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    elapsed,
+    nothing,
+    ok,
+    refusal,
+    scripted,
+    waiting,
+)
 
 
 def links(loop: asyncio.AbstractEventLoop | None = None) -> list[asyncio.Task[Any]]:

@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from lossy_network import LOCK, QUEUE, SUM, TOPIC, Network
 
 from raftcoord.client.session import send_queue
 from raftcoord.client.session.state import ClientSession
@@ -31,6 +29,8 @@ from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import ClientClosed, Code, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value, unpack_value
+from tests.support.hypothesis_profiles import examples
+from tests.support.lossy_network import LOCK, QUEUE, SUM, TOPIC, Network
 
 STEPS = 120
 # Both kinds grant to one holder at a time.

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from lossy_network import QUEUE, SUM, Network
-from machine_harness import by_leader, entry
 
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.variable import operations as variables
@@ -20,6 +18,8 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import WriteOperation
 from raftcoord.protocol.sessions import Confirm, ExpireSessions
 from raftcoord.protocol.values import pack_value
+from tests.support.lossy_network import QUEUE, SUM, Network
+from tests.support.machine_harness import by_leader, entry
 
 CALLS = 2  # state left by the first call must not affect the second
 

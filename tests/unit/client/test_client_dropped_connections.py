@@ -9,15 +9,22 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from autojump_loop import let_pass, until
-from fake_replica import Peer, connected, elapsed, nothing, ok, on_jumping_time, welcome
-from server_harness import RawClient, free_address, leader_of, serving, serving_three, session_options
-from tcp_relay import Firewall
 
 from raftcoord import aio
 from raftcoord.client.states import ClientState
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.versions import THIS_RELEASE, UPLOAD_ACKS_SINCE, Release
+from tests.support.autojump_loop import let_pass, until
+from tests.support.fake_replica import Peer, connected, elapsed, nothing, ok, on_jumping_time, welcome
+from tests.support.server_harness import (
+    RawClient,
+    free_address,
+    leader_of,
+    serving,
+    serving_three,
+    session_options,
+)
+from tests.support.tcp_relay import Firewall
 
 RECOVERY_S = 10
 RELEASE_4 = Release("0.4.0", THIS_RELEASE.first_releases[:4])

@@ -10,9 +10,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from fake_replica import Peer, connected, lose_session, nothing, ok, scripted
-from server_harness import serving
 
 from raftcoord import aio
 from raftcoord.objects.lock import operations as locks
@@ -23,6 +20,9 @@ from raftcoord.runtime import Runtime
 from raftcoord.server import frontend
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.kinds.election import LegacyElection
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.fake_replica import Peer, connected, lose_session, nothing, ok, scripted
+from tests.support.server_harness import serving
 
 BEGIN_S = 1_790_000_000
 GRANT = scripted({locks.Acquire: lambda request: ok(request, [17, [b"\xa1n"]]), Commit: nothing})

@@ -9,26 +9,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, jumping_loop
-from client_calls import CALLS
-from fake_replica import (
-    Answers,
-    Network,
-    Peer,
-    Request,
-    answer,
-    elapsed,
-    granted,
-    lose_session,
-    nothing,
-    ok,
-    on_jumping_time,
-    refusal,
-    scripted,
-    unconnected,
-    waiting,
-    welcome,
-)
 
 from raftcoord import aio
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
@@ -50,6 +30,26 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.values import pack_value
+from tests.support.autojump_loop import LoopClock, jumping_loop
+from tests.support.client_calls import CALLS
+from tests.support.fake_replica import (
+    Answers,
+    Network,
+    Peer,
+    Request,
+    answer,
+    elapsed,
+    granted,
+    lose_session,
+    nothing,
+    ok,
+    on_jumping_time,
+    refusal,
+    scripted,
+    unconnected,
+    waiting,
+    welcome,
+)
 
 
 @unconnected()

@@ -7,7 +7,6 @@ import pickle
 from functools import partial
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
 
 from raftcoord import aio
 from raftcoord.client import fencing
@@ -15,6 +14,7 @@ from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol.errors import LockLost, OutcomeUnknown, RaftcoordError
 from raftcoord.protocol.sessions import CloseSession
 from raftcoord.runtime import Runtime
+from tests.support.autojump_loop import LoopClock, let_pass, until
 
 BLOCKS = {
     "lock": partial(aio.Lock, "l"),

@@ -10,9 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from fake_replica import Answers, Peer, Request, answer, connected, elapsed, ok, refusal, scripted, welcome
-from server_harness import serving_three
 
 from raftcoord import aio
 from raftcoord.client import follower_reads
@@ -23,6 +20,20 @@ from raftcoord.protocol.errors import CallTimeout, Code, SessionLost, Unsupporte
 from raftcoord.protocol.values import pack_value
 from raftcoord.runtime import Runtime, SystemRng
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    elapsed,
+    ok,
+    refusal,
+    scripted,
+    welcome,
+)
+from tests.support.server_harness import serving_three
 
 
 @asynccontextmanager

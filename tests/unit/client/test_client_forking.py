@@ -10,12 +10,12 @@ import weakref
 from collections.abc import Awaitable, Callable
 
 import pytest
-from fake_replica import Peer
 
 from raftcoord import aio
 from raftcoord.client import forking
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.protocol.errors import NotConnected
+from tests.support.fake_replica import Peer
 
 
 def in_child(descriptor: int, data: bytes) -> int:

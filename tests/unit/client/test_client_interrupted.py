@@ -10,15 +10,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_replica import Peer, Request, answer, ok, scripted, threaded
-from interrupt_helpers import (
-    ITEMS,
-    enter,
-    kept,
-    pytestmark,  # noqa: F401
-    until,
-)
-from interrupting import everywhere
 
 import raftcoord
 from raftcoord.objects.lock import operations as locks
@@ -29,6 +20,17 @@ from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.loop_thread import call
+from tests.support.fake_replica import Peer, Request, answer, ok, scripted, threaded
+from tests.support.interrupt_helpers import (
+    ITEMS,
+    enter,
+    kept,
+    until,
+)
+from tests.support.interrupt_helpers import pytestmark as interrupt_marks
+from tests.support.interrupting import everywhere
+
+pytestmark = [pytest.mark.slow, *interrupt_marks]
 
 
 def nested(lock: raftcoord.RLock) -> None:

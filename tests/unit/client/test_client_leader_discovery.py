@@ -13,9 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from fake_replica import Network, Peer, elapsed, ok, refusal, unconnected, welcome
-from server_harness import free_address, serving
 
 from raftcoord import aio
 from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas, Learned
@@ -30,6 +27,9 @@ from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import CallTimeout, Code, NotConnected
 from raftcoord.protocol.values import pack_value
 from raftcoord.runtime import LoopNetwork, Runtime
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.fake_replica import Network, Peer, elapsed, ok, refusal, unconnected, welcome
+from tests.support.server_harness import free_address, serving
 
 
 class Replicas:

@@ -10,7 +10,6 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import pytest
-from fake_replica import Peer, answer, connected, lose_session, ok, scripted
 
 from raftcoord import aio
 from raftcoord.client import forking
@@ -21,6 +20,7 @@ from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, QueueClosed, RaftcoordError
 from raftcoord.protocol.values import pack_name
+from tests.support.fake_replica import Peer, answer, connected, lose_session, ok, scripted
 
 Block = Callable[[aio.Client], AbstractAsyncContextManager[Any]]
 

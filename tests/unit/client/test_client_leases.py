@@ -8,8 +8,6 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from fake_replica import Peer, connected, lose_session, nothing, ok, scripted, waiting
 
 from raftcoord import aio
 from raftcoord.client.holdings import Hold
@@ -21,6 +19,8 @@ from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NoAnswer, NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.fake_replica import Peer, connected, lose_session, nothing, ok, scripted, waiting
 
 Acquire = Callable[[aio.Client], Coroutine[Any, Any, Any]]
 

@@ -5,7 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from fake_replica import (
+
+from raftcoord import aio
+from raftcoord.objects.limit.operations import GiveBack, Take, Until
+from raftcoord.objects.variable.operations import Reserve
+from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion, WrongType
+from raftcoord.protocol.operation import TTL_MS_MAX
+from raftcoord.protocol.sessions import Cancel
+from tests.support.fake_replica import (
     Answers,
     Peer,
     Request,
@@ -18,13 +25,6 @@ from fake_replica import (
     waiting,
     welcome,
 )
-
-from raftcoord import aio
-from raftcoord.objects.limit.operations import GiveBack, Take, Until
-from raftcoord.objects.variable.operations import Reserve
-from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion, WrongType
-from raftcoord.protocol.operation import TTL_MS_MAX
-from raftcoord.protocol.sessions import Cancel
 
 
 def _reserved(request: Request) -> Answers:

@@ -8,14 +8,14 @@ import threading
 from dataclasses import dataclass
 
 import pytest
-from autojump_loop import until
-from fake_replica import Peer, connected, ok, scripted, waiting
 
 from raftcoord import aio
 from raftcoord.objects.lock import operations as locks
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.sessions import Cancel
 from raftcoord.sync.loop_thread import loop_thread
+from tests.support.autojump_loop import until
+from tests.support.fake_replica import Peer, connected, ok, scripted, waiting
 
 
 @dataclass

@@ -8,8 +8,17 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from fake_replica import (
+
+from raftcoord import ClientState, aio
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.store import operations as store
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import CallTimeout, ClientClosed, SessionLost
+from tests.support.autojump_loop import let_pass, until
+from tests.support.fake_replica import (
     Peer,
     Request,
     connected,
@@ -21,15 +30,6 @@ from fake_replica import (
     waiting,
     welcome,
 )
-
-from raftcoord import ClientState, aio
-from raftcoord.objects.lock import operations as locks
-from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.semaphore import operations as semaphores
-from raftcoord.objects.store import operations as store
-from raftcoord.objects.variable import operations as variables
-from raftcoord.protocol import sessions
-from raftcoord.protocol.errors import CallTimeout, ClientClosed, SessionLost
 
 Wait = Callable[[aio.Client, Any], Coroutine[Any, Any, Any]]
 

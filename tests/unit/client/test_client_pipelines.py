@@ -10,9 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from fake_replica import Answers, Peer, Request, answer, connected, lose_session, nothing, ok
-from server_harness import serving_three
 
 from raftcoord import aio
 from raftcoord.objects.client import pipeline_sender_handle
@@ -24,6 +21,11 @@ from raftcoord.protocol.values import unpack_value
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.fake_replica import Answers, Peer, Request, answer, connected, lose_session, nothing, ok
+from tests.support.server_harness import serving_three
+
+pytestmark = pytest.mark.slow
 
 every_version = pytest.mark.parametrize("version", range(1, THIS_RELEASE.max_version + 1))
 

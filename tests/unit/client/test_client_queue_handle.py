@@ -8,18 +8,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from fake_replica import (
-    Peer,
-    Request,
-    answer,
-    connected,
-    lose_session,
-    nothing,
-    ok,
-    scripted,
-    unconnected,
-    waiting,
-)
 
 from raftcoord import aio
 from raftcoord.objects.queue import operations as queues
@@ -41,6 +29,18 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from tests.support.fake_replica import (
+    Peer,
+    Request,
+    answer,
+    connected,
+    lose_session,
+    nothing,
+    ok,
+    scripted,
+    unconnected,
+    waiting,
+)
 
 Q = b"\xa1q"
 

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from autojump_loop import until
-from fake_replica import Answers, Peer, Request, answer, connected, ok, refusal, scripted, waiting
 
 from raftcoord import aio
 from raftcoord.client.handle import Handle
@@ -24,6 +22,18 @@ from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import BadRequest, Code, NotConnected, UnsupportedVersion, WrongType
 from raftcoord.protocol.sessions import Cancel, ClientNames, Confirm
 from raftcoord.protocol.values import pack_value
+from tests.support.autojump_loop import until
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    ok,
+    refusal,
+    scripted,
+    waiting,
+)
 
 ITEM = b"\x01"
 WORKING = scripted(

@@ -10,7 +10,6 @@ from contextvars import Context
 from typing import Any
 
 import pytest
-from fake_replica import Answers, Peer, Request, answer, connected, lose_session, nothing, ok, scripted
 
 import raftcoord
 from raftcoord import aio
@@ -20,6 +19,17 @@ from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, Overloaded
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    lose_session,
+    nothing,
+    ok,
+    scripted,
+)
 
 RELEASES = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
 

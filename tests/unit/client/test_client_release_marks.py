@@ -9,14 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from fake_replica import Peer, ok, scripted, threaded
-from interrupt_helpers import (
-    ITEMS,
-    kept,
-    pytestmark,  # noqa: F401
-    until,
-)
-from interrupting import interrupted_at
 
 import raftcoord
 from raftcoord.client.call_owner import owned_by_caller
@@ -24,6 +16,14 @@ from raftcoord.client.releases import is_skipped_at_exit, releases
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol.sessions import CloseSession
+from tests.support.fake_replica import Peer, ok, scripted, threaded
+from tests.support.interrupt_helpers import (
+    ITEMS,
+    kept,
+    pytestmark,  # noqa: F401
+    until,
+)
+from tests.support.interrupting import interrupted_at
 
 ANSWERS = scripted({**ITEMS, Commit: lambda request: ok(request, [request.sequence])})
 EXIT = (None, None, None)

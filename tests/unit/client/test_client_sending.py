@@ -6,9 +6,20 @@ import asyncio
 from collections import OrderedDict
 from typing import Any
 
-import fake_replica
 import pytest
-from fake_replica import (
+
+from raftcoord import aio
+from raftcoord.client.net.connection import WRITE_BUFFER_BYTES_MAX
+from raftcoord.client.session import send_queue
+from raftcoord.client.session.send_queue import IN_FLIGHT_MAX
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol.errors import BadRequest, Code, ValueTooLarge
+from raftcoord.runtime import Runtime
+from raftcoord.runtime.rng import SystemRng
+from tests.support import fake_replica
+from tests.support.fake_replica import (
     Answers,
     Peer,
     Request,
@@ -22,17 +33,6 @@ from fake_replica import (
     waiting,
     welcome,
 )
-
-from raftcoord import aio
-from raftcoord.client.net.connection import WRITE_BUFFER_BYTES_MAX
-from raftcoord.client.session import send_queue
-from raftcoord.client.session.send_queue import IN_FLIGHT_MAX
-from raftcoord.objects.lock import operations as locks
-from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.variable import operations as variables
-from raftcoord.protocol.errors import BadRequest, Code, ValueTooLarge
-from raftcoord.runtime import Runtime
-from raftcoord.runtime.rng import SystemRng
 
 VALUE = b"v" * 200_000
 

@@ -6,8 +6,16 @@ import asyncio
 import logging
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from fake_replica import (
+
+from raftcoord import aio
+from raftcoord.objects.store import operations as store
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol.errors import AccessDenied, CallTimeout, Code, NotConnected
+from raftcoord.protocol.values import pack_name, pack_value
+from raftcoord.runtime import Runtime
+from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.fake_replica import (
     Answers,
     Peer,
     Request,
@@ -19,14 +27,6 @@ from fake_replica import (
     scripted,
     unconnected,
 )
-
-from raftcoord import aio
-from raftcoord.objects.store import operations as store
-from raftcoord.objects.variable import operations as variables
-from raftcoord.protocol.errors import AccessDenied, CallTimeout, Code, NotConnected
-from raftcoord.protocol.values import pack_name, pack_value
-from raftcoord.runtime import Runtime
-from raftcoord.server.replica import ReplicaServer
 
 ADDRESS = pack_name(f"web/{7:032x}")
 OTHER = pack_name(f"web/{8:032x}")

@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from fake_replica import Peer, on_jumping_time, refusal, unconnected, welcome
-from server_harness import RawClient, leader_and_followers, leader_of, serving, serving_three, session_options
 
 from raftcoord import Admin, aio
 from raftcoord.client.net.standby import PAUSE_S, RENEW_AFTER_S, RETRY_AFTER_S
@@ -21,6 +18,18 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.server.net.connection import OBSERVER_IDLE_TIMEOUT_S, ConnectionState
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass, until
+from tests.support.fake_replica import Peer, on_jumping_time, refusal, unconnected, welcome
+from tests.support.server_harness import (
+    RawClient,
+    leader_and_followers,
+    leader_of,
+    serving,
+    serving_three,
+    session_options,
+)
+
+pytestmark = pytest.mark.slow
 
 SECRET = "a secret of the replicas"
 LEISURE_S = 6 * PAUSE_S

@@ -17,7 +17,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_replica import Peer, answer, ok, scripted, threaded
 
 import raftcoord
 from raftcoord import aio
@@ -30,6 +29,7 @@ from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
 from raftcoord.sync.loop_thread import LoopThread, _process_state, call, loop_thread, stop_loop_thread, submit
+from tests.support.fake_replica import Peer, answer, ok, scripted, threaded
 
 THREADS: set[str] = set()
 NAMES: dict[Any, Any] = {

@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_replica import on_jumping_time
-from server_harness import RawClient, free_address, serving
-from tcp_relay import Relay, listen
 
 from raftcoord import Admin, aio
 from raftcoord.client.token_source import TokenSource
@@ -20,6 +17,9 @@ from raftcoord.protocol.errors import AuthenticationFailed, Code, NotConnected
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Token
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate
+from tests.support.fake_replica import on_jumping_time
+from tests.support.server_harness import RawClient, free_address, serving
+from tests.support.tcp_relay import Relay, listen
 
 SECRET = "a secret of the replicas"
 TOKEN = Token("worker", b"w" * 32)

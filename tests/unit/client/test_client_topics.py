@@ -7,19 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_replica import (
-    Answers,
-    Peer,
-    Request,
-    answer,
-    connected,
-    lose_session,
-    nothing,
-    ok,
-    scripted,
-    unconnected,
-    waiting,
-)
 
 import raftcoord
 from raftcoord import aio
@@ -41,6 +28,19 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import pack_name, pack_value
+from tests.support.fake_replica import (
+    Answers,
+    Peer,
+    Request,
+    answer,
+    connected,
+    lose_session,
+    nothing,
+    ok,
+    scripted,
+    unconnected,
+    waiting,
+)
 
 
 class Topic:

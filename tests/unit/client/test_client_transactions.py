@@ -8,7 +8,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from fake_replica import Peer, connected, ok, scripted
 
 import raftcoord
 from raftcoord import aio
@@ -19,6 +18,7 @@ from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import CallTimeout
 from raftcoord.protocol.values import pack_value, unpack_value
+from tests.support.fake_replica import Peer, connected, ok, scripted
 
 
 @connected(answers=scripted({variables.Get: lambda request: ok(request, [pack_value(100), 1]), Commit: ok}))

@@ -16,8 +16,6 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass
-from fake_replica import Peer, answer, connected, scripted, waiting
 
 import raftcoord
 from raftcoord import aio
@@ -28,6 +26,8 @@ from raftcoord.objects.latch import operations as latches
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code
+from tests.support.autojump_loop import let_pass
+from tests.support.fake_replica import Peer, answer, connected, scripted, waiting
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,6 @@ import time
 from pathlib import Path
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from client_calls import CALLS
-from fake_replica import Peer, answer, connected, nothing, refusal, threaded, unconnected, waiting, welcome
-from server_harness import free_address, serving
 
 import raftcoord
 from raftcoord import Admin, aio
@@ -33,6 +29,20 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
 )
 from raftcoord.runtime import Runtime
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.client_calls import CALLS
+from tests.support.fake_replica import (
+    Peer,
+    answer,
+    connected,
+    nothing,
+    refusal,
+    threaded,
+    unconnected,
+    waiting,
+    welcome,
+)
+from tests.support.server_harness import free_address, serving
 
 SILENT = None
 

@@ -10,7 +10,6 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from fake_replica import Peer, answer, connected
 
 import raftcoord
 from raftcoord import aio
@@ -20,6 +19,7 @@ from raftcoord.protocol.errors import Code, LimitReached, ValueTooLarge
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.values import pack_value
 from raftcoord.server.replica import ReplicaServer
+from tests.support.fake_replica import Peer, answer, connected
 
 LIMITS = {
     "too many sessions": [machine.SESSIONS_MAX],

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from fake_replica import Peer, unconnected
-from machine_replica import harness_at, serve
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import ConfigureTimed
 from raftcoord.objects.queue.options import TimedOptions
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.values import pack_name
+from tests.support.fake_replica import Peer, unconnected
+from tests.support.machine_replica import harness_at, serve
 
 KEY = pack_name("t")
 CHOSEN, DEFAULTS = (50_000, 2**29, 9000), (10_000, 2**26, 0)

@@ -8,8 +8,6 @@ import sys
 from typing import Any
 
 import pytest
-from fake_replica import Peer, answer, connected, lose_session, nothing, ok, scripted, waiting, welcome
-from machine_harness import Harness, by_leader
 
 from raftcoord import aio
 from raftcoord.machine.session_cleanup import RELEASED_PER_BATCH_MAX
@@ -22,6 +20,18 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, UnsupportedVersion
 from raftcoord.protocol.requests import validate_operation
 from raftcoord.protocol.values import VALUE_BYTES_MAX
+from tests.support.fake_replica import (
+    Peer,
+    answer,
+    connected,
+    lose_session,
+    nothing,
+    ok,
+    scripted,
+    waiting,
+    welcome,
+)
+from tests.support.machine_harness import Harness, by_leader
 
 
 @pytest.fixture

@@ -13,13 +13,13 @@ from typing import Any
 
 import msgspec
 import pytest
-from server_harness import serving
 
 from raftcoord import CallTimeout, UnsupportedVersion, aio
 from raftcoord.objects.queue import requeue_handle
 from raftcoord.objects.queue.failure_handle import bounded_reason, reason_of
 from raftcoord.objects.queue.operations import REASON_BYTES_MAX, Reason
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.server_harness import serving
 
 SECRET = "hunter2"
 

@@ -7,10 +7,10 @@ import contextlib
 import pickle
 
 import pytest
-from server_harness import serving
 
 from raftcoord import CallTimeout, InconsistentOptions, LockLost, QueueClosed, UnsupportedVersion, aio
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.server_harness import serving
 
 
 @contextlib.asynccontextmanager

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any, Literal
 
 import pytest
-from fake_replica import Answers, Peer, Request, answer, connected, ok, scripted
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import Put
@@ -15,6 +14,7 @@ from raftcoord.objects.store.operations import Commit, TimeOfDay
 from raftcoord.objects.variable.operations import Get, Set
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value, unpack_value
+from tests.support.fake_replica import Answers, Peer, Request, answer, connected, ok, scripted
 
 MINUTE_MS = 60_000
 LAST_MS = 1_790_000_040_000  # the last run, on a whole minute

@@ -1,9 +1,8 @@
 """A session's periodic work shares one loop timer, because each timer costs two turns at the GIL."""
 
-from autojump_loop import jumping_loop, let_pass
-from fake_replica import connected
-
 from raftcoord.client.session.shared_timer import SharedTimer
+from tests.support.autojump_loop import jumping_loop, let_pass
+from tests.support.fake_replica import connected
 
 
 async def test_shared_timer_runs_callbacks_in_deadline_order_unless_cancelled():

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from server_harness import serving
 
 from raftcoord import CallTimeout, aio
+from tests.support.server_harness import serving
 
 
 @pytest.mark.parametrize(("threshold", "count"), [("10ms", 1), ("1h", 0), (None, 0)])

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_replica import Answers, Peer, Request, answer, threaded, unconnected, welcome
-from machine_harness import Harness, by_leader
 
 import raftcoord
 from raftcoord import aio
@@ -23,6 +21,8 @@ from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from tests.support.fake_replica import Answers, Peer, Request, answer, threaded, unconnected, welcome
+from tests.support.machine_harness import Harness, by_leader
 
 A, B = pack_name("a"), pack_name("b")
 

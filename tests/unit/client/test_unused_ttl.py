@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from fake_replica import Peer, unconnected
-from machine_replica import harness_at, serve
 
 from raftcoord import LockLost, UnsupportedVersion, aio
 from raftcoord.objects.latch import operations as latch
@@ -15,6 +13,8 @@ from raftcoord.objects.store.operations import Commit, Find
 from raftcoord.objects.topic import operations as topic
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name
+from tests.support.fake_replica import Peer, unconnected
+from tests.support.machine_replica import harness_at, serve
 
 KEY = pack_name("x")
 

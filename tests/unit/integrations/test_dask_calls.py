@@ -12,9 +12,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fake_replica import Answers, Peer, Request, answer, connected, ok, scripted, threaded
-from interrupt_helpers import ITEMS, enter, kept, pytestmark, until
-from interrupting import everywhere
 
 import raftcoord
 from raftcoord import aio, dask
@@ -27,6 +24,9 @@ from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import AccessDenied, CallTimeout, Code, NotConnected, Overloaded, StoreFull
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.runtime import SystemRng
+from tests.support.fake_replica import Answers, Peer, Request, answer, connected, ok, scripted, threaded
+from tests.support.interrupt_helpers import ITEMS, enter, kept, pytestmark, until
+from tests.support.interrupting import everywhere
 
 __all__ = ["pytestmark"]
 

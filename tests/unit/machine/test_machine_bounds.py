@@ -7,8 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness
-from random_operations import LOGGED, any_operation, in_order
 
 from raftcoord.machine import context, object_kind
 from raftcoord.objects.barrier import operations as barrier
@@ -24,6 +22,8 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.sessions import Cancel
+from tests.support.machine_harness import Client, Harness
+from tests.support.random_operations import LOGGED, any_operation, in_order
 
 V = b"\x01"
 OfName = Callable[[bytes], Operation[Any]]

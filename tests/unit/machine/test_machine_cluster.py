@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgpack
 import pytest
-from machine_harness import Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.machine import Machine, MachineError
 from raftcoord.machine.outcome import HashCheckFinished, HashCheckStarted
@@ -13,6 +12,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.machine_harness import Harness, by_leader, entry, restored, snapshot
 
 NEXT = Release("7.0.0", (*THIS_RELEASE.first_releases, "7.0.0"))
 TOO_OLD = (

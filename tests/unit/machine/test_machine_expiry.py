@@ -7,7 +7,6 @@ import sys
 from collections import defaultdict
 
 import pytest
-from machine_harness import Client, Harness
 
 from raftcoord.machine import machine, sorted_list
 from raftcoord.machine.context import Context
@@ -17,6 +16,7 @@ from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.requests import TIME_MS_MAX
+from tests.support.machine_harness import Client, Harness
 
 V = b"\x01"
 UNSET = (Code.UNSET, None)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import LIMIT_MAX
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import TTL_MS_MAX
+from tests.support.machine_harness import Client, Harness, by_leader
 
 HOUR_MS = 3_600_000
 

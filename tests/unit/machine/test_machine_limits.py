@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.objects.limit.operations import Take, Until
 from raftcoord.objects.variable.operations import Delete, Get, Reserve, Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
+from tests.support.machine_harness import Client, Harness, by_leader
 
 API = b"\xa3api"
 HOUR_MS = 3_600_000

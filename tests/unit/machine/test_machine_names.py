@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import bulk_index, table
 from raftcoord.machine import sorted_list as runs_module
@@ -22,6 +21,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from tests.support.machine_harness import Client, Harness, by_leader
 
 VALUE = pack_value("x")
 

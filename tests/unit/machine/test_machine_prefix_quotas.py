@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from machine_harness import Harness, by_leader, restored, snapshot
 
 from raftcoord.machine import prefix_quotas
 from raftcoord.machine.auth_observe import ObserveMode
@@ -33,6 +32,7 @@ from raftcoord.protocol.quota import SetPrefixQuota
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 from raftcoord.testing.raft_checks.prefix_recount import prefix_of
+from tests.support.machine_harness import Harness, by_leader, restored, snapshot
 
 QUOTA_BYTES = 100_000
 INSIDE, OUTSIDE = pack_name("a/x"), pack_name("ab/x")

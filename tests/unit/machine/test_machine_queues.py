@@ -7,7 +7,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import machine, object_kind
 from raftcoord.objects.queue import queue
@@ -21,6 +20,7 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQU
 from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.sessions import Cancel
 from raftcoord.protocol.values import VALUE_BYTES_MAX
+from tests.support.machine_harness import Client, Harness, by_leader
 
 Q, DEAD = b"q", b"dead"
 MIB = b"v" * VALUE_BYTES_MAX

@@ -5,8 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from machine_harness import Client, Harness, by_leader
-from random_operations import LOGGED, any_operation, weighted
 
 from raftcoord.machine import context, reader_quota
 from raftcoord.machine.reader_quota import ReaderQuota
@@ -26,6 +24,8 @@ from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.quota import SetStoreLimit
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
 from raftcoord.protocol.tokens import SEAL_BYTES
+from tests.support.machine_harness import Client, Harness, by_leader
+from tests.support.random_operations import LOGGED, any_operation, weighted
 
 LIMIT = 400_000
 QUOTA_BYTES = 100_000

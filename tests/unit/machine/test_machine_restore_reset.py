@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from machine_harness import Client, Harness, restored, snapshot
 
 from raftcoord.machine.snapshot import verify_snapshot
 from raftcoord.objects.topic import operations as topic
@@ -11,6 +10,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
+from tests.support.machine_harness import Client, Harness, restored, snapshot
 
 T = b"t"
 NUMBER = 1_700_000_000_000_000

@@ -8,7 +8,6 @@ import random
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Put, Size
 from raftcoord.objects.queue.options import Options
@@ -32,6 +31,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.values import pack_value, unpack_value
+from tests.support.machine_harness import Client, Harness, by_leader
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
 BEGIN = 1_790_000_000_000

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from machine_harness import TTL_MS, Client, Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.machine import Machine, MachineError, SessionView, machine, session
 from raftcoord.objects.kinds import KINDS
@@ -23,6 +22,7 @@ from raftcoord.protocol.sessions import (
     ExpireSessions,
     OpenSession,
 )
+from tests.support.machine_harness import TTL_MS, Client, Harness, by_leader, entry, restored, snapshot
 
 NONCE = b"n" * 16
 HELLO = by_leader(OpenSession(NONCE, TTL_MS, "c"))

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from machine_harness import Client, Harness, restored, snapshot
 
 from raftcoord.machine import Machine
 from raftcoord.machine.snapshot import FORMAT_VERSION, read_values, verify_snapshot
@@ -18,6 +17,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import tag_of
+from tests.support.machine_harness import Client, Harness, restored, snapshot
 
 # A snapshot with a watched variable, a queue with a loan of two items, two locks with one fencing token and
 # one waiter, and waits on objects that do not exist yet. If it can no longer be restored, the format needs a

@@ -7,7 +7,6 @@ from collections import deque
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness
 
 from raftcoord.machine.outcome import BEHIND, Result
 from raftcoord.objects.topic import messages
@@ -16,6 +15,7 @@ from raftcoord.objects.topic.state import READ_BYTES_MAX
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.sessions import Cancel
+from tests.support.machine_harness import Client, Harness
 
 T = b"t"
 Keep = tuple[int, int, int]  # messages, bytes, milliseconds

@@ -7,9 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from machine_harness import Client, Harness, by_leader, restored, snapshot
 from msgspec import inspect
-from random_operations import any_value, filled_in
 
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock import operations as lock
@@ -23,6 +21,10 @@ from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import version_needed
 from raftcoord.protocol.sessions import Confirm
 from raftcoord.protocol.values import VERSION_MARKER, pack_value
+from tests.support.machine_harness import Client, Harness, by_leader, restored, snapshot
+from tests.support.random_operations import any_value, filled_in
+
+pytestmark = pytest.mark.slow
 
 ONE, TWO = pack_value(1), pack_value(2)
 

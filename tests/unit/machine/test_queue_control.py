@@ -7,7 +7,6 @@ import random
 import sys
 
 import pytest
-from machine_harness import Harness, by_leader, restored, snapshot
 
 from raftcoord.machine import sorted_list
 from raftcoord.objects.queue import chunked_deque, key_index, options, summary
@@ -19,6 +18,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import version_needed
 from raftcoord.protocol.sessions import Return
+from tests.support.machine_harness import Harness, by_leader, restored, snapshot
 
 JOBS, DEAD = b"\xa4jobs", b"\xa4dead"
 REVOKED = (Code.NOT_HOLDER, ops.REVOKED)

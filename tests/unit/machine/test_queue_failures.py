@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import session_cleanup
 from raftcoord.objects.queue import operations as ops
@@ -16,6 +15,7 @@ from raftcoord.protocol.operation import RESULT_BYTES_MAX
 from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, CloseSession, Return
 from raftcoord.protocol.values import VALUE_BYTES_MAX
+from tests.support.machine_harness import Client, Harness, by_leader
 
 Q, DEAD = b"q", b"dead"
 REASON = ops.Reason(b"KeyError", b"'id'", b"frames")

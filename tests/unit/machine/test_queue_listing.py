@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import sorted_list
 from raftcoord.objects.queue.items import value_of
@@ -29,6 +28,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX
+from tests.support.machine_harness import Client, Harness, by_leader
 
 Q = b"q"
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from machine_harness import Harness, by_leader
-
 from raftcoord.machine.revision_times import SAMPLES_MAX, RevisionTimes
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, List
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
+from tests.support.machine_harness import Harness, by_leader
 
 V = b"\x01"
 YEAR_S = 365 * 24 * 3600

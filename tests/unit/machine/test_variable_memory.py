@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 
-from machine_harness import Client, Harness
 from msgspec.structs import astuple
 
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.values import pack_name, pack_value
+from tests.support.machine_harness import Client, Harness
 
 NAME, VALUE = pack_name("results/1"), pack_value(b"x" * 100)
 

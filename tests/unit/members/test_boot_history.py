@@ -9,14 +9,14 @@ from collections.abc import AsyncIterator
 
 import msgpack
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster
-from manual_replica import SeededRng
 
 from raftcoord.members.peer_hello import encode_hello, parse_hello
 from raftcoord.storage.boot_history import BOOT_IDS_MAX, REPLICAS_MAX, BootHistory
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster
+from tests.support.manual_replica import SeededRng
 
 
 class Replica:

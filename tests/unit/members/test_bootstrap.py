@@ -10,11 +10,6 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster, unstarted
-from loopback import free_addresses
-from manual_world import Fate
-from membership_helpers import add, until_voter
 from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import open_offline_replica
@@ -26,6 +21,11 @@ from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster, unstarted
+from tests.support.loopback import free_addresses
+from tests.support.manual_world import Fate
+from tests.support.membership_helpers import add, until_voter
 
 PATH = "/data"
 OLD = [b"old %d" % number for number in range(300)]

@@ -9,13 +9,13 @@ from functools import partial
 
 import msgspec
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster
-from loopback import free_addresses
-from membership_helpers import add, until_voter, until_voter_count
-from rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 from raftcoord.members.membership import remove_member
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster
+from tests.support.loopback import free_addresses
+from tests.support.membership_helpers import add, until_voter, until_voter_count
+from tests.support.rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 
 async def listed(running: Cluster, name: str, **options: object) -> Member:

@@ -11,11 +11,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster
-from manual_replica import SeededRng
-from membership_helpers import SteadyLog, until_voter, until_voter_count
-from rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 from raftcoord.members.membership import Contact, Membership, initial_membership, replace_member
 from raftcoord.members.membership import Member as MemberOf
@@ -26,6 +21,11 @@ from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import DataDirectoryDamaged
 from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker, mark_for_rejoin
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster
+from tests.support.manual_replica import SeededRng
+from tests.support.membership_helpers import SteadyLog, until_voter, until_voter_count
+from tests.support.rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 
 async def test_replica_with_lost_data_directory_rejoins_as_new_member(

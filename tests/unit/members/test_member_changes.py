@@ -9,10 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster, unstarted
-from loopback import free_addresses
-from membership_helpers import SteadyLog, add, join, until_voter, until_voter_count
 
 from raftcoord.members.membership import Contact, Membership, add_member, remove_member, replace_member
 from raftcoord.members.membership import Member as MemberOf
@@ -22,6 +18,10 @@ from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.raft.member_changes import DOWN_AFTER_TIMEOUTS, MemberChanges
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster, unstarted
+from tests.support.loopback import free_addresses
+from tests.support.membership_helpers import SteadyLog, add, join, until_voter, until_voter_count
 
 
 async def test_cluster_grows_from_one_to_five_members_and_shrinks_to_three() -> None:

@@ -6,16 +6,16 @@ import asyncio
 from functools import partial
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster, unstarted
-from loopback import free_addresses
-from manual_cluster_fixtures import world
-from membership_helpers import add, join, until_voter
 from msgspec.structs import replace
 
 from raftcoord.members.membership import remove_member, replace_member
 from raftcoord.storage.data_directory import DataDirectoryError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster, unstarted
+from tests.support.loopback import free_addresses
+from tests.support.manual_cluster_fixtures import world
+from tests.support.membership_helpers import add, join, until_voter
 
 
 async def replaced(running: Cluster, old: Member) -> Member:

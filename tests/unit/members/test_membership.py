@@ -7,7 +7,6 @@ import random
 from functools import partial
 
 import pytest
-from hypothesis_profiles import examples
 from msgspec.structs import replace
 
 from raftcoord.members.membership import (
@@ -31,6 +30,7 @@ from raftcoord.members.membership import (
     replace_member,
 )
 from raftcoord.protocol.errors import RequestImpossible
+from tests.support.hypothesis_profiles import examples
 
 THREE = initial_membership({name: f"identity of {name}" for name in ("r1", "r2", "r3")})
 

@@ -8,10 +8,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, PartialNetwork, SlowValues, cluster
-from loopback import free_addresses
-from membership_helpers import join, until_voter_count
 from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import open_offline_replica
@@ -21,6 +17,12 @@ from raftcoord.peers import peer_link
 from raftcoord.runtime import Runtime
 from raftcoord.storage.data_directory import Excluded
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, PartialNetwork, SlowValues, cluster
+from tests.support.loopback import free_addresses
+from tests.support.membership_helpers import join, until_voter_count
+
+pytestmark = pytest.mark.slow
 
 PATH = "/data"
 LONG_S = 20.0

@@ -6,9 +6,7 @@ import random
 
 import msgpack
 import pytest
-from manual_replica import SeededRng
 from msgspec.structs import replace
-from peer_node import empty_membership_log
 
 from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Admission
@@ -23,6 +21,8 @@ from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.manual_replica import SeededRng
+from tests.support.peer_node import empty_membership_log
 
 NAMES = ["a", "b", "c"]
 

@@ -8,15 +8,15 @@ from typing import Any
 
 import msgpack
 import pytest
-from autojump_loop import LoopClock, let_pass, until
 from msgspec.structs import replace
-from peer_node import Node
-from server_harness import free_address
-from tcp_relay import Relay, listen
 
 from raftcoord.peers import dialling
 from raftcoord.runtime import LoopNetwork, MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _generate_self_signed, channel_binding
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.peer_node import Node
+from tests.support.server_harness import free_address
+from tests.support.tcp_relay import Relay, listen
 
 
 @pytest.fixture(autouse=True)

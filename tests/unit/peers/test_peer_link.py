@@ -11,9 +11,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from autojump_loop import let_pass, until
-from loopback import free_addresses
-from peer_node import FRAME_BYTES_MAX, Node, RawPeer, open_to, stale
 
 from raftcoord.peers import messages as m
 from raftcoord.peers import transport as transport_module
@@ -23,6 +20,9 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
 from raftcoord.runtime import LoopNetwork
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.loopback import free_addresses
+from tests.support.peer_node import FRAME_BYTES_MAX, Node, RawPeer, open_to, stale
 
 
 async def connected_pair(addresses: dict[str, str], **of_b: Any) -> tuple[Node, Node]:

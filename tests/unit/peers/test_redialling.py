@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from engine_cluster import cluster
-from loopback import free_addresses
+
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.engine_cluster import cluster
+from tests.support.loopback import free_addresses
 
 CONNECTING_S = 0.05
 

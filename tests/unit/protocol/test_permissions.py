@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Struct
-from required_permissions import NEEDED, A, B
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -24,6 +23,7 @@ from raftcoord.protocol.permissions import (
     required_permissions,
 )
 from raftcoord.protocol.values import pack_name
+from tests.support.required_permissions import NEEDED, A, B
 
 PERMISSIONS = {
     "nothing": Permissions(),

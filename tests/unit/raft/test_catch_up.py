@@ -8,15 +8,15 @@ from contextlib import contextmanager
 from typing import Any, cast
 from unittest import mock
 
-import manual_replica
 import pytest
-from manual_cluster_fixtures import world
-from manual_world import Message, World, body_of, kind_of
 
 from raftcoord.peers import messages as m
 from raftcoord.raft import compaction, replication
 from raftcoord.raft.compaction import ENTRY_OVERHEAD_BYTES
 from raftcoord.raft.replication import ProgressState
+from tests.support import manual_replica
+from tests.support.manual_cluster_fixtures import world
+from tests.support.manual_world import Message, World, body_of, kind_of
 
 
 def entries_in_flight(running: World, sender: str, receiver: str) -> list[int]:

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from manual_cluster_fixtures import world
-from manual_replica import SeededRng
-from manual_world import SimClock, World, body_of, kind_of
 
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import EngineConfig, NotLeaderError, Role
 from raftcoord.raft.timeouts import ElectionTimeouts
+from tests.support.manual_cluster_fixtures import world
+from tests.support.manual_replica import SeededRng
+from tests.support.manual_world import SimClock, World, body_of, kind_of
 
 
 @pytest.fixture

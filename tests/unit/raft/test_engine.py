@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 import uvloop
-from autojump_loop import until
-from engine_cluster import Cluster, Member, cluster
-from manual_world import Fate
 from pysyncobj import syncobj
 
 from raftcoord.raft import applier, pysyncobj_adapter
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import until
+from tests.support.engine_cluster import Cluster, Member, cluster
+from tests.support.manual_world import Fate
 
 
 def values(prefix: str, count: int) -> list[bytes]:

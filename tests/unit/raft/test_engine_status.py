@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, until
-from engine_cluster import Cluster, SlowValues, cluster
 
 from raftcoord.raft import applier
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineStatus, Role
 from raftcoord.runtime import Runtime
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import LoopClock, until
+from tests.support.engine_cluster import Cluster, SlowValues, cluster
 
 
 def _statuses(running: Cluster) -> dict[str, EngineStatus]:

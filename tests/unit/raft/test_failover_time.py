@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis_profiles import examples
-from small_scenarios import after_run, fault, open_world, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
 from raftcoord.simulator.checked_host import CheckedHost
 from raftcoord.simulator.checked_world import CheckedWorld
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario, Settings, Step
+from tests.simulation.small_scenarios import after_run, fault, open_world, scenario
+from tests.support.hypothesis_profiles import examples
 
 TIMEOUT_S = 3.0
 DEFAULT_TIMEOUTS: dict[str, Any] = {"election_timeout_ms": 400, "heartbeat_ms": 75}

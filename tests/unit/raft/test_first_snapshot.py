@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from engine_cluster import Member, cluster
 
 from raftcoord.raft import compaction
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.engine_cluster import Member, cluster
 
 ENTRIES = 30  # enough to trigger a snapshot
 

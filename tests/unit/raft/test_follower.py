@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from manual_cluster_fixtures import world
-from manual_replica import OurReplica
-from manual_world import World, body_of, kind_of
 
 from raftcoord.peers import messages as m
 from raftcoord.storage.errors import FatalError
+from tests.support.manual_cluster_fixtures import world
+from tests.support.manual_replica import OurReplica
+from tests.support.manual_world import World, body_of, kind_of
 
 TERM = 5
 APPEND = {

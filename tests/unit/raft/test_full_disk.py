@@ -9,11 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from engine_cluster import Member, cluster
-from manual_replica import Values
 from msgspec.structs import replace
-from server_harness import NAME, RawClient, make_config
 
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
@@ -24,6 +20,10 @@ from raftcoord.server.replica import STOP_TIMEOUT_S, ReplicaServer
 from raftcoord.server.runner import run_replica
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.engine_cluster import Member, cluster
+from tests.support.manual_replica import Values
+from tests.support.server_harness import NAME, RawClient, make_config
 
 _T = TypeVar("_T")
 

@@ -8,10 +8,7 @@ import zlib
 from functools import partial
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
 from msgspec.structs import replace
-from rejoin_helpers import settled
 
 from raftcoord.backup.offline_reader import read_data_directory
 from raftcoord.members import eligibility_actions
@@ -23,6 +20,9 @@ from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.storage.space_reserve import is_out_of_space
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
+from tests.support.rejoin_helpers import settled
 
 VOTE_FLOOR = "/data/promise"
 

@@ -51,8 +51,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from manual_cluster_fixtures import world
-from manual_world import Fate, World, kind_of
 
 import raftcoord
 from raftcoord.members.membership import Membership, remove_member
@@ -60,6 +58,8 @@ from raftcoord.raft.replication import Replication
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.space_reserve import Reserves
+from tests.support.manual_cluster_fixtures import world
+from tests.support.manual_world import Fate, World, kind_of
 
 
 def values(count: int, size_bytes: int = 60) -> list[bytes]:

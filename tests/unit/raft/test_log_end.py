@@ -10,9 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from engine_cluster import Cluster, Member, cluster
-from rejoin_helpers import restart_to_rejoin, settled
 
 from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
@@ -24,6 +21,9 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.engine_cluster import Cluster, Member, cluster
+from tests.support.rejoin_helpers import restart_to_rejoin, settled
 
 VOTE_FLOOR, SYNCED = "/data/promise", "/data/synced"
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
-from autojump_loop import until
-from engine_cluster import Member, SlowValues, cluster
 
 from raftcoord.simulator.faults.bit_rot import JOURNAL
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import until
+from tests.support.engine_cluster import Member, SlowValues, cluster
 
 SNAPSHOTS = "/data/snapshots"
 

@@ -10,8 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Member, cluster
 
 from raftcoord.members.membership import add_member
 from raftcoord.peers.messages import SNAPSHOT_REFUSED
@@ -23,6 +21,8 @@ from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Member, cluster
 
 EVERY_S = 1.0
 

@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from loopback import has_ipv6_loopback
-from server_harness import free_address, make_config, serving
 
 from raftcoord.runtime import LoopNetwork, MonotonicClock
 from raftcoord.runtime.listener import Listener, ListenerLimits
 from raftcoord.runtime.network import bind_any_port
 from raftcoord.runtime.tls import NO_FILES, Certificate
 from raftcoord.server.config.settings import ConfigError
+from tests.support.loopback import has_ipv6_loopback
+from tests.support.server_harness import free_address, make_config, serving
 
 pytestmark = pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
 

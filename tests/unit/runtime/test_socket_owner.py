@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from autojump_loop import until
-from server_harness import LoopClock, RawClient, make_config
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime, socket_owner
@@ -18,6 +16,8 @@ from raftcoord.runtime.socket_owner import CLOSED, peer_uid, process_owner_uids
 from raftcoord.server.auth import authorizer
 from raftcoord.server.auth.authorizer import OWNED_BY_ANOTHER_USER
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import until
+from tests.support.server_harness import LoopClock, RawClient, make_config
 
 OTHER = 4321
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the owner of a socket")

@@ -16,16 +16,16 @@ from typing import Any, Final
 from unittest import mock
 
 import pytest
-from autojump_loop import jumping_loop, run, until
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from server_harness import free_address
 
 from raftcoord.runtime import LoopNetwork, MonotonicClock
 from raftcoord.runtime.network import HANDSHAKE_TIMEOUT_S
 from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError, _build_contexts, client_context
 from raftcoord.runtime.tls_transport import _IDLE_BYTES_MAX, TlsTransport
+from tests.support.autojump_loop import jumping_loop, run, until
+from tests.support.server_harness import free_address
 
 LARGE = bytes(range(256)) * 20_000
 

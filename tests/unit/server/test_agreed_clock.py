@@ -8,7 +8,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from machine_harness import entry
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -21,6 +20,7 @@ from raftcoord.protocol.sessions import OpenSession
 from raftcoord.server.health.agreed_clock import SAMPLE_TTL_S, AgreedClock
 from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.timekeeper import CONFIRM_TIMEOUT_S, Timekeeper
+from tests.support.machine_harness import entry
 
 BEGIN_MS, HOUR_MS = 1_790_000_000_000, 3_600_000
 NAME = b"\xa1q"

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass
 
 from raftcoord.server.auth import audit_file
 from raftcoord.server.auth.audit import (
@@ -21,6 +20,7 @@ from raftcoord.server.auth.audit import (
     audit_logger,
 )
 from raftcoord.server.auth.audit_file import ADMIN_FILE_NAME, FILE_NAME, configure_audit_log
+from tests.support.autojump_loop import let_pass
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from server_harness import leader_and_followers, serving_three
 
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.server.health.commit_latency import HISTORY_WINDOWS, WINDOW_S, CommitLatency, SlowCommits
 from raftcoord.server.ops.prometheus import make_registry
+from tests.support.server_harness import leader_and_followers, serving_three
 
 
 class Leader:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from loopback import has_ipv6_loopback
 from msgspec.structs import replace
 
 from raftcoord.protocol.addresses import parse_address
@@ -24,6 +23,7 @@ from raftcoord.server.config.settings import (
     validate_config,
 )
 from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
+from tests.support.loopback import has_ipv6_loopback
 
 THREE = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
 MINIMAL = ["--name", "a", "--data-dir", "/data"]

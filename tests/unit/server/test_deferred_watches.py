@@ -6,9 +6,6 @@ import asyncio
 import contextlib
 
 import pytest
-from autojump_loop import jumping_loop, until
-from fake_replica import on_jumping_time
-from server_harness import NAME, VALUE, RawClient, leader_and_followers
 
 from raftcoord import aio
 from raftcoord.objects.variable.operations import Delete, Get, Set, Watch
@@ -17,6 +14,9 @@ from raftcoord.protocol.sessions import Cancel
 from raftcoord.protocol.values import pack_name
 from raftcoord.server.api import deferred_watches
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, until
+from tests.support.fake_replica import on_jumping_time
+from tests.support.server_harness import NAME, VALUE, RawClient, leader_and_followers
 
 OTHER = pack_name("another name")
 DEFER_S = 3.0  # longer than any round trip in virtual time

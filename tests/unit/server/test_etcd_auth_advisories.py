@@ -20,9 +20,6 @@ from typing import Any, get_args
 
 import pytest
 from msgspec.structs import replace
-from required_permissions import NEEDED
-from server_harness import RawClient, serving, session_options
-from token_helpers import JOB, KEY, SECRET, _trust_claimed_principal, administrator, asked, connected
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
@@ -36,6 +33,17 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
+from tests.support.required_permissions import NEEDED
+from tests.support.server_harness import RawClient, serving, session_options
+from tests.support.token_helpers import (
+    JOB,
+    KEY,
+    SECRET,
+    _trust_claimed_principal,
+    administrator,
+    asked,
+    connected,
+)
 
 __all__ = ["_trust_claimed_principal"]  # an autouse fixture
 

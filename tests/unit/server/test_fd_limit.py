@@ -10,8 +10,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from server_harness import free_address, make_config
 
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
@@ -25,6 +23,8 @@ from raftcoord.server.host.fd_limit import (
     raise_file_limit,
 )
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.server_harness import free_address, make_config
 
 
 @pytest.fixture

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from unittest import mock
 
-from autojump_loop import jumping_loop, until
-from server_harness import RawClient, leader_and_followers, leader_of, session_options
-
 from raftcoord.protocol.errors import Code
 from raftcoord.raft.elections import Elections
 from raftcoord.server.api.handshake import HELLO_HOLD_S
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, until
+from tests.support.server_harness import RawClient, leader_and_followers, leader_of, session_options
 
 
 async def test_hello_during_election_is_held_until_leader_is_known(servers: list[ReplicaServer]) -> None:

@@ -9,9 +9,6 @@ from collections import Counter
 from unittest import mock
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from random_operations import any_operation, weighted
-from server_harness import NAME, VALUE, RawClient, serving
 
 from raftcoord.machine import Machine
 from raftcoord.objects.event import operations as event
@@ -28,6 +25,9 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.server.fair_queue import FairQueue
 from raftcoord.server.net import backlog, connection, usage
 from raftcoord.server.proposals import apply_cost, batcher
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.random_operations import any_operation, weighted
+from tests.support.server_harness import NAME, VALUE, RawClient, serving
 
 WORK_S = 0.002
 COUNT = 200

@@ -7,10 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import jumping_loop, until
-from fake_replica import Answers, Peer, Request, answer, connected, ok, scripted
-from machine_harness import Harness, restored, snapshot
-from server_harness import serving
 
 from raftcoord import aio
 from raftcoord.machine import context, object_kind
@@ -21,6 +17,10 @@ from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, until
+from tests.support.fake_replica import Answers, Peer, Request, answer, connected, ok, scripted
+from tests.support.machine_harness import Harness, restored, snapshot
+from tests.support.server_harness import serving
 
 LARGE = pack_value(b"x" * 500_000)
 CHANGES: list[tuple[Operation[Any], Operation[Any]]] = [

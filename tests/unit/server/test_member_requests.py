@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from server_harness import RawClient, free_address, leader_of, make_config
 
 from raftcoord import Admin
 from raftcoord.admin.member_list import list_members
@@ -25,6 +23,8 @@ from raftcoord.server.ops.status import unready_reason
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.server.startup_log import logger as startup_logger
 from raftcoord.server.startup_log import report_startup_progress, weak_getter
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.server_harness import RawClient, free_address, leader_of, make_config
 
 FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
 

@@ -6,8 +6,6 @@ import gc
 from pathlib import Path
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from server_harness import VALUE, RawClient, serving
 
 from raftcoord.machine import bulk_index
 from raftcoord.objects.store.operations import List
@@ -16,6 +14,8 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.raft import applier
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.server_harness import VALUE, RawClient, serving
 
 
 async def test_first_listing_after_snapshot_restore_needs_no_retry(

@@ -8,12 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from autojump_loop import let_pass
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from prometheus_client import generate_latest
-from server_harness import RawClient, serving
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime.certificate_expiry import expiry_times
@@ -25,6 +23,8 @@ from raftcoord.server.health.operator_warnings import DAY_S, OperatorWarnings, l
 from raftcoord.server.leader.auto_backup import POLL_EVERY_S, RETRY_S, AutoBackup, BackupFailed
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass
+from tests.support.server_harness import RawClient, serving
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 

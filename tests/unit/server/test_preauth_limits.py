@@ -14,8 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, jumping_loop, let_pass, until
-from server_harness import RawClient, free_address, serving, session_options
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import LoopNetwork, MonotonicClock, listener
@@ -30,6 +28,8 @@ from raftcoord.runtime.tls import (
     client_context,
 )
 from raftcoord.server.net import connection_table
+from tests.support.autojump_loop import LoopClock, jumping_loop, let_pass, until
+from tests.support.server_harness import RawClient, free_address, serving, session_options
 
 
 class Echo(asyncio.Protocol):

@@ -6,10 +6,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from autojump_loop import until
 
 from raftcoord.server.api import read_barrier
 from raftcoord.server.api.read_barrier import ReadBarrier
+from tests.support.autojump_loop import until
 
 
 def test_read_barrier_requests_one_turn_per_batch_of_reads() -> None:

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from machine_harness import Harness, by_leader
 
 from raftcoord.machine import Machine, context
 from raftcoord.objects.event import operations as event
@@ -30,6 +29,9 @@ from raftcoord.protocol.frames import FrameError, TooManyParts, decode_payload
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.requests import UndecodedRequest, request_decoder, tag_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_value
+from tests.support.machine_harness import Harness, by_leader
+
+pytestmark = pytest.mark.slow
 
 PARTS = 900_000
 decode = request_decoder(Machine(KINDS).requests)

@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -30,6 +29,7 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 from raftcoord.protocol.values import unpack_value
 from raftcoord.server.leader.scheduler import POLL_EVERY_S, ScheduleHeap, Scheduler
+from tests.support.autojump_loop import LoopClock
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
 BEGIN_S = 1_790_000_000

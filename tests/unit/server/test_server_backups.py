@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from autojump_loop import let_pass, until
-from server_harness import NAME, VALUE, RawClient, serving
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -27,6 +25,8 @@ from raftcoord.server.admin.backup import (
 )
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.snapshot.file_format import read_chunks
+from tests.support.autojump_loop import let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, serving
 
 KEY = b"k" * 16
 

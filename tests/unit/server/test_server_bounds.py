@@ -8,8 +8,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from autojump_loop import LoopClock, jumping_loop, let_pass, until
-from server_harness import NAME, VALUE, RawClient, serving, session_options
 
 from raftcoord import NotConnected, TooManyClients, aio
 from raftcoord.objects.queue import operations as queue
@@ -27,6 +25,8 @@ from raftcoord.server.net import connection_table as connections_module
 from raftcoord.server.net.connection import HELLO_TIMEOUT_S, OBSERVER_IDLE_TIMEOUT_S, Connection
 from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, jumping_loop, let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, serving, session_options
 
 OTHER = pack_name("another name")
 LARGE = b"\xc6" + b"x" * (1024 * 1024 - 1)

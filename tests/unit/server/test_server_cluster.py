@@ -8,17 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
 from msgspec.structs import replace
-from server_harness import (
-    NAME,
-    VALUE,
-    RawClient,
-    leader_and_followers,
-    leader_of,
-    serving_three,
-    session_options,
-)
 
 from raftcoord import Admin
 from raftcoord.admin.summary import summarize
@@ -34,6 +24,16 @@ from raftcoord.runtime import RealDisk, Runtime
 from raftcoord.runtime.disk import RealFile
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.server_harness import (
+    NAME,
+    VALUE,
+    RawClient,
+    leader_and_followers,
+    leader_of,
+    serving_three,
+    session_options,
+)
 
 QUEUE = pack_name("a queue")
 

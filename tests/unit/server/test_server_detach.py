@@ -7,9 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from server_harness import NAME, VALUE, RawClient, serving, serving_three, session_options
-from token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Changes
@@ -21,6 +18,9 @@ from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, serving, serving_three, session_options
+from tests.support.token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 FIRST, SECOND = b"1" * 16, b"2" * 16
 DETACHED = [-9, Code.OK, None]

@@ -8,9 +8,6 @@ from unittest import mock
 
 import msgspec
 import pytest
-from autojump_loop import LoopClock, jumping_loop, let_pass, until
-from manual_world import SimClock
-from server_harness import NAME, VALUE, RawClient, leader_of
 
 from raftcoord.machine import machine
 from raftcoord.objects.variable import operations as variable
@@ -19,6 +16,9 @@ from raftcoord.server.leader.object_expiry import RETRY_S, STAMP_EVERY_S, Object
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, jumping_loop, let_pass, until
+from tests.support.manual_world import SimClock
+from tests.support.server_harness import NAME, VALUE, RawClient, leader_of
 
 SEED = 20_240_601
 TICK_S = 0.001  # cluster time has a resolution of one millisecond

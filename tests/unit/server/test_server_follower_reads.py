@@ -6,8 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving_three
 
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.store.operations import Find, TimeOfDay
@@ -17,6 +15,8 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import tag_of
 from raftcoord.raft import read_index
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, leader_and_followers, serving_three
 
 GET = variable.Get(NAME, wait=False)
 

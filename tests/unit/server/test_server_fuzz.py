@@ -9,12 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import JumpingLoop, LoopClock, let_pass, until
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from random_operations import LOGGED, READS, any_operation, in_order
-from server_harness import NAME, VALUE, RawClient, make_config
 
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
@@ -24,6 +20,10 @@ from raftcoord.protocol.requests import tag_of
 from raftcoord.protocol.sessions import CloseSession
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import JumpingLoop, LoopClock, let_pass, until
+from tests.support.hypothesis_profiles import examples
+from tests.support.random_operations import LOGGED, READS, any_operation, in_order
+from tests.support.server_harness import NAME, VALUE, RawClient, make_config
 
 JUNK = st.recursive(
     st.none()

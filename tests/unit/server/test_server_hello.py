@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from server_harness import NAME, VALUE, RawClient, serving, session_options
 
 from raftcoord.machine import Machine
 from raftcoord.objects.variable import operations as variable
@@ -15,6 +14,7 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.replica import ReplicaServer
+from tests.support.server_harness import NAME, VALUE, RawClient, serving, session_options
 
 HELLO = [MAGIC, PROTOCOL_VERSION]
 

@@ -9,9 +9,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from autojump_loop import let_pass
-from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three, session_options
-from token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.variable import operations as variable
@@ -24,6 +21,17 @@ from raftcoord.server.api import read_barrier
 from raftcoord.server.auth.audit import audit_logger
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass
+from tests.support.server_harness import (
+    NAME,
+    VALUE,
+    RawClient,
+    leader_of,
+    serving,
+    serving_three,
+    session_options,
+)
+from tests.support.token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 NONCE = b"1" * 16
 ADD = variable.Add(NAME, pack_value(1))

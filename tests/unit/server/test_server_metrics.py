@@ -6,9 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
 from prometheus_client import generate_latest
-from server_harness import NAME, VALUE, RawClient, serving
 
 from raftcoord import aio
 from raftcoord.objects.variable import operations as variable
@@ -16,6 +14,8 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, serving
 
 
 class Counting(RawClient):

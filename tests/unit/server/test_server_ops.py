@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
 from prometheus_client.parser import text_string_to_metric_families
-from server_harness import NAME, VALUE, RawClient, free_address, make_config, serving, session_options
 
 from raftcoord import Admin, aio
 from raftcoord.console.viewer import Viewer
@@ -31,6 +29,16 @@ from raftcoord.server.ops import http_server, prometheus
 from raftcoord.server.ops.status import is_ready, unready_reason
 from raftcoord.server.replica import ListenError, ReplicaServer
 from raftcoord.storage.errors import FatalError
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.server_harness import (
+    NAME,
+    VALUE,
+    RawClient,
+    free_address,
+    make_config,
+    serving,
+    session_options,
+)
 
 
 async def open_http(

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from autojump_loop import until
-from server_harness import RawClient, serving, session_options
 
 from raftcoord.protocol import authentication
 from raftcoord.protocol.authentication import PROVE, ClientAuthExchange, Credential
@@ -20,6 +18,8 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Sealer
 from raftcoord.runtime.tls import peer_fingerprint
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import until
+from tests.support.server_harness import RawClient, serving, session_options
 
 SECRET: Final = "a secret of replicas"
 KEY: Final = bytes(range(32))

@@ -11,9 +11,6 @@ from unittest import mock
 
 import msgspec
 import pytest
-from autojump_loop import LoopClock, let_pass, until
-from machine_harness import Harness, by_leader, entry
-from server_harness import NAME, RawClient, make_config, serving
 
 from raftcoord.machine import Machine
 from raftcoord.machine.sizes import DEADLINE_BYTES
@@ -38,6 +35,11 @@ from raftcoord.runtime import Runtime
 from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.machine_harness import Harness, by_leader, entry
+from tests.support.server_harness import NAME, RawClient, make_config, serving
+
+pytestmark = pytest.mark.slow
 
 LIMIT_BYTES = 30_000
 VALUE = b"v" * 1000

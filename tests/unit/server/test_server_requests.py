@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from autojump_loop import let_pass
-from server_harness import NAME, VALUE, RawClient
-
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
@@ -15,6 +12,8 @@ from raftcoord.protocol.requests import tag_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_name
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import let_pass
+from tests.support.server_harness import NAME, VALUE, RawClient
 
 SET = tag_of(variable.Set)
 QUEUE = pack_name("a queue")

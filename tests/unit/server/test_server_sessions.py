@@ -8,8 +8,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from autojump_loop import jumping_loop, let_pass
-from server_harness import NAME, VALUE, RawClient, serving, session_options
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.variable import operations as variable
@@ -19,6 +17,8 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.net.connection import HELLO_TIMEOUT_S
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, let_pass
+from tests.support.server_harness import NAME, VALUE, RawClient, serving, session_options
 
 LOCK = pack_name("a lock")
 

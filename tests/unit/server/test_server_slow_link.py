@@ -8,11 +8,11 @@ import socket
 from pathlib import Path
 
 import pytest
-from fake_replica import on_jumping_time
-from server_harness import free_address, serving
 
 from raftcoord import aio
 from raftcoord.client.token_source import TokenSource
+from tests.support.fake_replica import on_jumping_time
+from tests.support.server_harness import free_address, serving
 
 PIECE_BYTES = 64 * 1024
 

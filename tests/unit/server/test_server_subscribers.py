@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from autojump_loop import jumping_loop, let_pass, until
-from server_harness import NAME, VALUE, RawClient, leader_and_followers
 
 from raftcoord.objects.topic import operations as topic
 from raftcoord.protocol.errors import Code
@@ -14,6 +12,8 @@ from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api import reads
 from raftcoord.server.net import connection
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, leader_and_followers
 
 READ = tag_of(topic.Read)
 

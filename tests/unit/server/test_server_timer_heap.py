@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from autojump_loop import LoopClock, jumping_loop, let_pass
-
 from raftcoord.server.timer_heap import REVISIT_S, TimerHeap
+from tests.support.autojump_loop import LoopClock, jumping_loop, let_pass
 
 
 @dataclass(slots=True)

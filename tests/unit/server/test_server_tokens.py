@@ -9,27 +9,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from autojump_loop import until
-from server_harness import (
-    NAME,
-    LoopClock,
-    RawClient,
-    leader_and_followers,
-    make_config,
-    serving,
-    serving_three,
-    session_options,
-)
-from token_helpers import (
-    CONFIG,
-    JOB,
-    KEY,
-    SECRET,
-    _trust_claimed_principal,  # noqa: F401
-    administrator,
-    asked,
-    connected,
-)
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -57,6 +36,27 @@ from raftcoord.server.net import connection
 from raftcoord.server.net.connection_table import RESERVED_SLOTS_PER_TOKEN
 from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
+from tests.support.autojump_loop import until
+from tests.support.server_harness import (
+    NAME,
+    LoopClock,
+    RawClient,
+    leader_and_followers,
+    make_config,
+    serving,
+    serving_three,
+    session_options,
+)
+from tests.support.token_helpers import (
+    CONFIG,
+    JOB,
+    KEY,
+    SECRET,
+    _trust_claimed_principal,  # noqa: F401
+    administrator,
+    asked,
+    connected,
+)
 
 TOPIC = pack_name("topic")
 

@@ -10,9 +10,7 @@ from typing import Any, ClassVar
 from unittest import mock
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
 from msgspec.structs import replace
-from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three, session_options
 
 from raftcoord.machine import Machine
 from raftcoord.machine.outcome import HashCheckStarted
@@ -35,6 +33,16 @@ from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.server_harness import (
+    NAME,
+    VALUE,
+    RawClient,
+    leader_of,
+    serving,
+    serving_three,
+    session_options,
+)
 
 FIRST = Release("0.1.0", THIS_RELEASE.first_releases[:1])
 NEXT = Release("7.0.0", (*THIS_RELEASE.first_releases, "7.0.0"))

@@ -6,8 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import let_pass, until
-from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving, serving_three
 
 from raftcoord import aio
 from raftcoord.objects.client.names_handle import NameListing
@@ -15,6 +13,8 @@ from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, Find, List
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import CallTimeout, Code
+from tests.support.autojump_loop import let_pass, until
+from tests.support.server_harness import NAME, VALUE, RawClient, leader_and_followers, serving, serving_three
 
 EVERYTHING = List(None, "", None, "", 1000)
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from autojump_loop import let_pass, until
-from engine_cluster import Member, cluster
 
 from raftcoord.storage.bad_sectors import BadSectorReader
 from raftcoord.storage.journal import journal as journals
@@ -12,6 +10,8 @@ from raftcoord.storage.journal.journal import JournalFailed
 from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.testing.world.faulty_disk import PAGE_BYTES as SECTOR_BYTES
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import let_pass, until
+from tests.support.engine_cluster import Member, cluster
 
 PAGE_BYTES = 4096
 VOTE_FLOOR = "/data/promise"

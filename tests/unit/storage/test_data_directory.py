@@ -10,8 +10,6 @@ import random
 import zlib
 
 import pytest
-from hypothesis_profiles import examples
-from manual_replica import SeededRng
 
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import FatalError
@@ -19,6 +17,8 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.owner_tag import tagged_salt
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.hypothesis_profiles import examples
+from tests.support.manual_replica import SeededRng
 
 PATH = "/var/lib/replica"
 FILE = f"{PATH}/identity"

@@ -12,11 +12,11 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from journal_helpers import DIRECTORY, new_disk, open_journal
 
 from raftcoord.storage.journal.journal import COMMAND_BYTES_MAX, Journal, JournalDamaged, JournalFailed
 from raftcoord.storage.journal.segment import create_segment, segment_name, segment_number, written_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.journal_helpers import DIRECTORY, new_disk, open_journal
 
 STUB = b"\x01"
 

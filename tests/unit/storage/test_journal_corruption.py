@@ -12,12 +12,12 @@ import struct
 import zlib
 
 import pytest
-from hypothesis_profiles import examples
-from journal_helpers import DIRECTORY, new_disk, open_journal
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal, JournalDamaged, JournalFailed
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.hypothesis_profiles import examples
+from tests.support.journal_helpers import DIRECTORY, new_disk, open_journal
 
 HEADER_BYTES = 4096
 RECORD_BYTES = 21

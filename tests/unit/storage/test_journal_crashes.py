@@ -11,10 +11,10 @@ import random
 from dataclasses import dataclass, replace
 
 import pytest
-from hypothesis_profiles import examples
 
 from raftcoord.storage.journal.journal import STUB_COMMAND, Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.hypothesis_profiles import examples
 
 DIRECTORY = "/data/journal"
 SEEDS = examples(1000)

@@ -8,8 +8,6 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_profiles import examples
-from journal_helpers import DIRECTORY, new_disk
 
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED
@@ -18,6 +16,8 @@ from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, creat
 from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedMark
 from raftcoord.storage.repair import proven_log_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.hypothesis_profiles import examples
+from tests.support.journal_helpers import DIRECTORY, new_disk
 
 PATH = f"{DIRECTORY}/{1:020d}.log"
 SECTOR = 512

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 import pytest
-from hypothesis_profiles import examples
-from snapshot_helpers import DIRECTORY, SEED, SLICES, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.store import (
@@ -23,6 +21,8 @@ from raftcoord.storage.snapshot.store import (
 )
 from raftcoord.storage.snapshot.transfer import SNAPSHOT_BYTES_MAX
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.hypothesis_profiles import examples
+from tests.support.snapshot_helpers import DIRECTORY, SEED, SLICES, new_disk, open_store, small, write
 
 _T = TypeVar("_T")
 

@@ -7,12 +7,12 @@ import struct
 import zlib
 
 import pytest
-from snapshot_helpers import DIRECTORY, SEED, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.file_format import HEADER_BYTES
 from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.testing.world.faulty_disk import FaultyDisk, FaultyFile
+from tests.support.snapshot_helpers import DIRECTORY, SEED, new_disk, open_store, small, write
 
 
 @pytest.fixture(scope="module")

@@ -10,13 +10,13 @@ import zlib
 from pathlib import Path
 
 import pytest
-from autojump_loop import LoopClock, let_pass
 
 from raftcoord.runtime import RealDisk
 from raftcoord.storage import space_reserve
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_space, wait_for_space
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from tests.support.autojump_loop import LoopClock, let_pass
 
 SEGMENT_BYTES = 8000
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mutation.__main__ import RAFTCOORD
 from mutation.functions import functions_in
 from mutation.report import read_marks, stale_marks
+
+pytestmark = pytest.mark.slow
 
 
 def test_equivalent_mutant_list_has_no_stale_entry() -> None:

@@ -10,17 +10,19 @@ from typing import Any
 
 import pytest
 import yaml
-from autojump_loop import run
 from prometheus_client import generate_latest
-from server_harness import serving
 
 from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.server.ops.prometheus import make_registry
+from tests.support.autojump_loop import run
+from tests.support.server_harness import serving
+
+pytestmark = pytest.mark.slow
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is missing (Debian: prometheus)"
 )
-CLUSTER = Path(__file__).resolve().parents[3] / "cluster"
+CLUSTER = Path(__file__).resolve().parents[2] / "cluster"
 RULES = yaml.safe_load((CLUSTER / "alerts.yml").read_text("utf-8"))["groups"][0]["rules"]
 # The time series of a healthy cluster. r1 is the leader; `@` stands for its labels.
 HEALTHY = {

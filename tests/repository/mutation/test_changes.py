@@ -12,6 +12,8 @@ import pytest
 
 from mutation.functions import Function, Installer, Mutant, functions_in, mutants_of
 
+pytestmark = pytest.mark.slow
+
 SMALL = '''"""A small module."""
 
 import logging

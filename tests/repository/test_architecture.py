@@ -576,11 +576,6 @@ def test_files_and_functions_stay_within_line_limits() -> None:
     assert not [line for file in files for line in size_violations(file, text_of(file))]
 
 
-def test_test_file_names_are_unique() -> None:
-    names = Counter(file.name for file in sources("tests") if file.name.startswith("test_"))
-    assert [name for name, count in names.items() if count > 1] == []
-
-
 def test_no_module_imports_test_file() -> None:
     assert not [line for file in sources("tests") for line in shared_code_violations(file, text_of(file))]
 

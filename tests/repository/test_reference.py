@@ -11,14 +11,16 @@ import generate_reference
 import msgspec
 import pytest
 import site_pages
-from autojump_loop import run
 from class_reference import asyncio_classes, classes, markdown
-from server_harness import serving
 
 import raftcoord
 from raftcoord import LimitReached, RaftcoordError
 from raftcoord.server.config.settings import Limits, ServerConfig
 from raftcoord.server.ops.prometheus import ReplicaCollector
+from tests.support.autojump_loop import run
+from tests.support.server_harness import serving
+
+pytestmark = pytest.mark.slow
 
 COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
 PACKAGE = Path(raftcoord.__file__).parent

@@ -1,8 +1,4 @@
-"""Fixtures for the `raftcoord.dask` tests: real Dask worker processes and three raftcoord replicas.
-
-Test modules load this plugin through `pytest_plugins`. It is not a conftest.py, because mypy rejects a second
-module of that name.
-"""
+"""Fixtures for the `raftcoord.dask` tests: real Dask worker processes and three raftcoord replicas."""
 
 from __future__ import annotations
 
@@ -11,12 +7,12 @@ from collections.abc import Iterator
 
 import dask.config
 import pytest
-from dask_world import start_dask
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
 from raftcoord.dask import RaftcoordPlugin
 from raftcoord.local.local_cluster import LocalCluster
+from tests.dask.dask_world import start_dask
 
 SESSION_TTL = "5s"
 

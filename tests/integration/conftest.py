@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from full_store import STORE_BYTES_MAX
-from processes import Result, Run
 
 from raftcoord import Client, LocalCluster
-from raftcoord.cli.app import run
+from tests.integration.processes import Result, Run
+from tests.support.full_store import STORE_BYTES_MAX
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +40,8 @@ def client(cluster: LocalCluster, no_client_is_left: None) -> Iterator[Client]:
 @pytest.fixture
 def raftcoord(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Run:
     """Run a CLI command in-process, which is ten times faster. `address` sets RAFTCOORD_ADDRESS."""
+    from raftcoord.cli.app import run  # tests of the core package run without the `cli` extra
+
     # hides any `raftcoord up` that the user is running
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 MODULE = """
 def is_full(used: int, size: int) -> bool:
     return used >= size
@@ -71,7 +75,7 @@ reason = "its change cannot be made any more"
 
 def mutate(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", COMMAND, str(directory), "--jobs", "2", *arguments]
-    path = f"{Path(__file__).parents[2]}/tools:{directory}"
+    path = f"{Path(__file__).parents[3]}/tools:{directory}"
     return subprocess.run(
         command,
         capture_output=True,

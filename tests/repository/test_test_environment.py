@@ -10,13 +10,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import neutral_environment
 import pytest
 
-ROOT = Path(__file__).parents[3]
+from tests.support import neutral_environment
+
+ROOT = Path(__file__).parents[2]
 CONFTEST = """
-from neutral_environment import neutralize_environment as pytest_configure
-pytest_plugins = ["strict_run"]
+from tests.support.neutral_environment import neutralize_environment as pytest_configure
+pytest_plugins = ["tests.support.strict_run"]
 """
 FILES = {
     "test_module.py": "import pytest\npytest.importorskip('not_installed')",
@@ -54,7 +55,7 @@ def test_only_strict_run_fails_on_skips_and_deprecations(tmp_path: Path, strict:
         **{name: value for name, value in os.environ.items() if name != neutral_environment.DONE},
         **dict.fromkeys(("RAFTCOORD_ADDRESS", "http_proxy", "HTTPS_PROXY"), "unused.invalid:1"),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-        "PYTHONPATH": str(ROOT / "tests" / "support"),
+        "PYTHONPATH": str(ROOT),
         "RAFTCOORD_TEST_STRICT": strict,
         "TMPDIR": str(tmp_path.resolve()),
     }

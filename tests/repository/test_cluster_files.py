@@ -18,7 +18,7 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
 from raftcoord.server.config.sources import add_arguments, load_config
 
-CLUSTER = Path(__file__).resolve().parents[3] / "cluster"
+CLUSTER = Path(__file__).resolve().parents[2] / "cluster"
 NAMES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]
 PORTS = {"clients": 7400, "peers": 7401, "http": 7402}
 

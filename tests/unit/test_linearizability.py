@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, TypeAlias, cast
 
 import pytest
-from history_helpers import done, in_turn, is_linearizable, lost, naive
 
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.testing.linearizability import UNKNOWN, Model, Operation, Verdict, check, partition
@@ -54,6 +53,7 @@ from raftcoord.testing.queue_model import (
     check_queue,
     resolve_unknown_puts,
 )
+from tests.support.history_helpers import done, in_turn, is_linearizable, lost, naive
 
 HISTORIES_DIRECTORY = os.environ.get("RAFTCOORD_TEST_HISTORIES", "")
 HISTORIES = Path(HISTORIES_DIRECTORY)

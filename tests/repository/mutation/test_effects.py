@@ -8,6 +8,8 @@ import pytest
 
 from mutation.effects import may_swap
 
+pytestmark = pytest.mark.slow
+
 
 def swap(text: str) -> bool:
     first, second = ast.parse(text).body

@@ -11,10 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from pages import Block, blocks_of
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "integration"))
-from systemd_sandbox import ROOT, run_on_machine
+from tests.integration.systemd_sandbox import ROOT, run_on_machine
+from tests.manual.pages import Block, blocks_of
 
 pytest.importorskip("helm_python", reason="`make package` has Helm")
 
@@ -24,14 +23,14 @@ BLOCKS = [block for block in blocks_of(PAGE) if block.kind == "sh" and "patch pv
 BACKUP = "store-20261217T110000Z.backup"  # the name used on the page
 BACKUPS = "/cluster/volumes/raftcoord-backups"
 BEGIN = r"""
-cd /srv; MANUAL=/opt/source/tests/manual
+cd /srv; CHART=/opt/source/tests/chart
 for tool in kubectl helm; do
     echo '#!/bin/sh' > /usr/local/bin/$tool
-    echo "PYTHONPATH=/opt/packages exec $PYTHON $MANUAL/pods.py $tool \"\$@\"" >> /usr/local/bin/$tool
+    echo "PYTHONPATH=/opt/packages exec $PYTHON $CHART/pods.py $tool \"\$@\"" >> /usr/local/bin/$tool
     chmod 755 /usr/local/bin/$tool
 done
 for each in "serve" "member list" "variable get"; do raftcoord $each --help; done > /dev/null  # compiles
-PYTHONPATH=/opt/packages $PYTHON $MANUAL/pods.py node > /srv/node.log 2>&1 &
+PYTHONPATH=/opt/packages $PYTHON $CHART/pods.py node > /srv/node.log 2>&1 &
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord -keyout tls.key -out tls.crt 2> /dev/null
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord-http -keyout http.key -out http.crt 2> /dev/null
 type() {
