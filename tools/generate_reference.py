@@ -265,15 +265,9 @@ def http_errors() -> str:
 
 
 def excerpt(source: str) -> str:
-    """Return part of an example: the functions in `FILE.go:NAME,…`, or `FILE.mts` from its first import."""
-    file, _, names = source.partition(":")
-    text = (ROOT / "examples" / file).read_text("utf-8")
-    if file.endswith(".mts"):
-        return "```typescript\n" + text[text.index("\nimport ") + 1 :] + "```"
-    functions = {
-        name: code for code, name in re.findall(r"(?ms)^(// (\w+) [^\n]+\n(?://[^\n]+\n)*func .+?^}\n)", text)
-    }
-    return "```go\n" + "\n".join(functions[name] for name in names.split(",")) + "```"
+    """Return the TypeScript example `source`, from its first import."""
+    text = (ROOT / "examples" / source).read_text("utf-8")
+    return "```typescript\n" + text[text.index("\nimport ") + 1 :] + "```"
 
 
 def _metrics_table(families: Iterable[Any]) -> str:

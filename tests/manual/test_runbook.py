@@ -46,7 +46,6 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
         ),
         "it needs a hung worker; the CLI tests cover it",
     ),
-    "raftcoord auth ": "it applies to a cluster created with 0.1.0",
     "raftcoord token ": "a token would turn on authentication for all later pages; the CLI tests cover it",
     "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
     "journalctl ": "there is no service manager; `runbook.Host` logs to a file",
