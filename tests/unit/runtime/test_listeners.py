@@ -20,9 +20,10 @@ from raftcoord.server.config.settings import ConfigError
 from tests.support.loopback import has_ipv6_loopback
 from tests.support.server_harness import free_address, make_config, serving
 
-pytestmark = pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
+needs_ipv6 = pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
 
 
+@needs_ipv6
 @pytest.mark.parametrize("host", ["::", "0:0::0"])
 async def test_ipv6_wildcard_listener_is_dual_stack(host: str) -> None:
     network, port = LoopNetwork(), int(free_address().rpartition(":")[2])
@@ -36,6 +37,7 @@ async def test_ipv6_wildcard_listener_is_dual_stack(host: str) -> None:
     await listener.wait_closed()
 
 
+@needs_ipv6
 async def test_all_replica_ports_accept_ipv4_on_ipv6_wildcard(tmp_path: Path) -> None:
     ports = {
         setting: free_address().rpartition(":")[2] for setting in ("listen", "peer_listen", "ops_listen")
