@@ -147,11 +147,19 @@ async def leave_variable() -> None:
     await aio.Variable("left").set(1, ephemeral=True)
 
 
+async def leave_variable_and_read_it() -> None:
+    await leave_variable()
+    await aio.Variable("left").get()
+
+
 async def leave_variable_in_transaction() -> None:
     await aio.get_client().transact(lambda change: change.set(aio.Variable("left"), 1, ephemeral=True))
 
 
-@pytest.mark.parametrize("view", [leave_lock, leave_claim, leave_variable, leave_variable_in_transaction])
+@pytest.mark.parametrize(
+    "view",
+    [leave_lock, leave_claim, leave_variable, leave_variable_and_read_it, leave_variable_in_transaction],
+)
 def test_pooled_session_is_closed_if_request_leaves_objects_held(
     view: Callable[[], Any], cluster: LocalCluster
 ) -> None:

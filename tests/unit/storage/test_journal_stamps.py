@@ -178,3 +178,19 @@ def test_preallocated_old_format_segment_is_recreated_after_upgrade() -> None:
     journal.close()
     disk.kill()
     assert reopened(disk).last_index == 2
+
+
+def test_log_end_is_unproven_if_lost_batch_held_only_vote() -> None:
+    """A vote changes neither the term nor the last entry, so only the batch number shows the loss."""
+    disk = new_disk()
+    journal = stamped_journal(disk)
+    journal.set_hard_state(4, None)
+    journal.sync()
+    before_vote, without_vote = journal.synced, changed(disk, disk.contents()[PATH])
+    journal.set_hard_state(4, "c")
+    journal.sync()
+    assert journal.synced.durable_mark == before_vote.durable_mark
+    for each in (disk, without_vote):
+        SyncedMark(each, "/data").write(journal.synced)
+    assert proven_log_end(disk, "/data") == journal.synced
+    assert proven_log_end(without_vote, "/data") is None
