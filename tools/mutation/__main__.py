@@ -8,22 +8,21 @@ from __future__ import annotations
 import argparse
 import hashlib
 import os
-import re
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 import pytest
 from hypothesis import Phase, settings
 
+from mutation.changes import changed_lines, has_changed, left_out
 from mutation.coverage_map import CheckSuite
 from mutation.fork_pool import run_forked
 from mutation.functions import Function, Installer, Mutant, functions_in, mutants_of
+from mutation.project import RAFTCOORD, Project, is_under
 from mutation.report import (
     Results,
     read_marks,
@@ -39,44 +38,6 @@ PYTEST_ARGUMENTS: Final = (
     *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider", "--hypothesis-profile", "mutate"),
     *("-W", "ignore::pytest.PytestAssertRewriteWarning"),  # the simulation is already imported
     *("-p", "no:timeout", "-o", "faulthandler_timeout=0"),  # the runner enforces its own time limits
-    # These tests would only add import time, or inspect source files, which mutants do not modify.
-    *("--ignore-glob", "*benchmarks*", "--ignore-glob", "*dask*", "--ignore-glob", "*architecture*"),
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Project:
-    """The code to mutate, and the tests and seeds to run against it. Paths are relative to `root`.
-
-    The test files in `with_processes` run last, because their tests take seconds.
-    """
-
-    root: Path
-    places: tuple[str, ...]
-    tests: tuple[str, ...]
-    seeds: range
-    marks: Path
-    with_processes: tuple[str, ...] = ()
-
-    @property
-    def folder(self) -> Path:
-        """The directory for coverage data and results."""
-        return self.root / ".mutation"
-
-
-RAFTCOORD: Final = Project(
-    root=Path(__file__).resolve().parents[2],
-    places=tuple(
-        f"raftcoord/{part}"
-        for part in ("storage", "members", "peers", "raft", "machine", "objects", "server", "client")
-    ),
-    tests=("tests/unit", "tests/transcripts", "tests/property", "tests/simulation"),
-    seeds=range(1, 17),
-    marks=Path("tools/mutation/equivalent.toml"),
-    with_processes=tuple(
-        f"tests/integration/test_{name}.py"
-        for name in ("server_process", "faults", "client_processes", "client_interrupts", "backup")
-    ),
 )
 
 
@@ -94,6 +55,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--again", action="store_true", help="only retest mutants that survived their last run"
     )
+    parser.add_argument(
+        "--tests", action="append", metavar="PATH", help="only run the tests under PATH; may be repeated"
+    )
     parser.add_argument("--seeds", type=int, default=8, help="simulation seeds per mutant (%(default)s)")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of parallel processes (%(default)s)"
@@ -107,37 +71,36 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(arguments)
 
 
-def changed_lines(project: Project, revision: str) -> dict[str, list[range]]:
-    """Return the line ranges that differ from `revision`, by file."""
-    command = ("git", "-C", str(project.root), "diff", "--unified=0", revision, "--", *project.places)
-    text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    found: dict[str, list[range]] = {}
-    for line in text.splitlines():
-        if line.startswith("+++ "):
-            lines = found.setdefault(line.removeprefix("+++ b/"), [])
-        elif match := re.match(r"@@ \S+ \+(\d+)(?:,(\d+))? @@", line):
-            first, count = int(match[1]), int(match[2] or 1)
-            lines.append(range(first, first + max(count, 1)))
-    return found
-
-
 def select(project: Project, functions: Sequence[Function], options: argparse.Namespace) -> list[Function]:
     """Return the functions that match `--module`, `--function` and `--changed`."""
-    changed = None if options.changed is None else changed_lines(project, options.changed)
+    if options.changed is not None:
+        changed = changed_lines(project, options.changed)
+        for file, reason in left_out(project, functions, changed).items():
+            print(f"changed but not mutated: {file} ({reason})")
+        functions = [function for function in functions if has_changed(function, changed)]
     places = tuple(place.removeprefix("./") for place in options.module or [""])
     return [
         function
         for function in functions
-        if function.file.startswith(places)
-        and (options.function or "") in function.name
-        and (
-            changed is None
-            or any(
-                lines.start <= function.last_line and function.first_line < lines.stop
-                for lines in changed.get(function.file, [])
-            )
-        )
+        if function.file.startswith(places) and (options.function or "") in function.name
     ]
+
+
+def select_tests(project: Project, files: Iterable[str], only: Sequence[str] | None) -> tuple[list[str], ...]:
+    """Return the in-process tests and the process tests for mutants of `files`, within `--tests`."""
+    process_tests = project.process_tests(files)
+    if only is None:
+        return list(project.tests), process_tests
+    only = [os.path.normpath(path) for path in only]
+    tests = {path for path in only if is_under(path, project.tests)}
+    tests |= {path for path in project.tests if is_under(path, only)}
+    process_tests = [path for path in process_tests if is_under(path, only)]
+    for path in only:
+        if not any(is_under(each, [path]) for each in (*tests, *process_tests)):
+            raise SystemExit(
+                f"--tests {path}: tools/mutation/project.py lists no such tests for these mutants"
+            )
+    return sorted(tests), process_tests
 
 
 def sample(mutants: Sequence[Mutant], count: int, seed: int) -> list[Mutant]:
@@ -158,24 +121,35 @@ class Run:
         self._functions = functions
         self._marks = read_marks(project.root / project.marks)
         self._results = Results(project.folder / "results.json")
+        self._selected = select(project, functions, options)
+        self._mutants = [] if options.errors else self._sample()
+        mutated = self._selected if options.errors else [mutant.function for mutant in self._mutants]
+        self._files = sorted({function.file for function in mutated})
+        self._tests, self._process_tests = select_tests(project, self._files, options.tests)
         self.verdicts: list[Verdict] = []
+
+    def start(self) -> int:
+        """Collect the tests and run the mutants. Return pytest's exit code."""
+        if not self._files:
+            self._results.save()
+            print("nothing to mutate")
+            return pytest.ExitCode.OK
+        return pytest.main([*PYTEST_ARGUMENTS, *self._tests, *self._process_tests], plugins=[self])
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         """Replace pytest's test loop with the mutation run."""
         if session.testsfailed:
             raise session.Interrupted("test collection failed")
-        installer = Installer(sorted({function.file for function in self._functions}))
-        project = self._project
-        reached = project.folder / "reached"
-        bench = CheckSuite(project.root, reached, session.items, project.seeds, project.with_processes)
+        installer = Installer(self._files)
+        bench = CheckSuite(self._project, session.items, self._process_tests)
         self._record(bench)
         if self._options.errors:
-            for each in select(project, self._functions, self._options):
+            for each in self._selected:
                 for line in unreached_errors(each, bench.reached_lines(each)):
                     print(line)
             return True
         court = MutantRunner(bench, installer, jobs=self._options.jobs, seeds=self._options.seeds)
-        mutants = self._mutants()
+        mutants = self._mutants
         print(f"{len(mutants)} mutants", flush=True)
         began = time.perf_counter()
         try:
@@ -196,17 +170,17 @@ class Run:
             (file, lambda folder, file=file: bench.record(file, self._functions, folder)) for file in files
         )
         for number, (file, folder) in enumerate(run_forked(tasks, self._options.jobs), start=1):
-            print(f"[{number}/{len(files)}] {file}", flush=True)
             if file in bench.missing():
                 raise RuntimeError(
                     f"cannot record the coverage of {file}:\n{(folder / 'output').read_text()}"
                 )
+            kept, total = bench.counts(file)
+            dropped = f": dropped {total - kept} of {total}, which fail or are too slow" * (kept < total)
+            print(f"[{number}/{len(files)}] {file}{dropped}", flush=True)
 
-    def _mutants(self) -> list[Mutant]:
+    def _sample(self) -> list[Mutant]:
         options = self._options
-        mutants = [
-            mutant for each in select(self._project, self._functions, options) for mutant in mutants_of(each)
-        ]
+        mutants = [mutant for each in self._selected for mutant in mutants_of(each)]
         if options.again:
             missed = self._results.missed(self._marks)
             mutants = [mutant for mutant in mutants if mutant.key in missed]
@@ -230,7 +204,9 @@ def _print_line(verdict: Verdict, done: int, total: int, took_s: float) -> None:
 def main(arguments: Sequence[str], project: Project = RAFTCOORD) -> int:
     """Run the tool and return the exit code, which is 1 if a mutant survived."""
     options = parse(arguments)
-    functions = functions_in(project.root, project.places)
+    if not options.seeds:
+        project = replace(project, seeds=range(0))
+    functions = functions_in(project.root, project.mutated_modules())
     marks = read_marks(project.root / project.marks)
     for mark in stale_marks(marks.values(), functions):
         print(
@@ -251,7 +227,7 @@ def main(arguments: Sequence[str], project: Project = RAFTCOORD) -> int:
         "mutate", max_examples=10, deadline=None, database=None, derandomize=True, phases=phases
     )
     run = Run(project, options, functions)
-    status = pytest.main([*PYTEST_ARGUMENTS, *project.tests, *project.with_processes], plugins=[run])
+    status = run.start()
     if status not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         return int(status)
     if options.errors:

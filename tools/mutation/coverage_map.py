@@ -22,6 +22,7 @@ import msgspec
 import pytest
 
 from mutation.functions import Function, Mutant
+from mutation.project import Project
 from mutation.subprocesses import CONTEXT, record_subprocesses, recorded
 from raftcoord.simulator.simulation import simulate
 
@@ -30,6 +31,7 @@ SEED: Final = "seed "
 DATA_SUFFIXES: Final = frozenset({".json", ".toml", ".txt"})  # of data files that tests read
 JUDGE_CPU_S_MAX: Final = 2.0  # per check, while recording; slower checks are dropped
 FILE_CPU_S_MAX: Final = 10.0  # per test file; the remaining checks are dropped
+MODEL_CPU_S_MAX: Final = 30.0  # per seed or model test, in place of both limits above
 PROCESSES_S_MAX: Final = 20.0  # wall-clock limit for a check that starts processes
 
 
@@ -72,23 +74,17 @@ class FileCoverage(msgspec.Struct):
 
 
 class CheckSuite:
-    """All checks: the collected tests and the seeds. Their coverage is cached in `folder`.
+    """All checks: the collected tests and the seeds. Their coverage is cached in the project's `folder`.
 
     `with_processes` lists the test files whose tests start processes.
     """
 
-    def __init__(
-        self,
-        root: Path,
-        folder: Path,
-        items: Iterable[pytest.Item],
-        seeds: range,
-        with_processes: Sequence[str] = (),
-    ) -> None:
-        self.root = root
+    def __init__(self, project: Project, items: Iterable[pytest.Item], with_processes: Sequence[str]) -> None:
+        self.root = project.root
         self._with_processes = with_processes
-        self._folder = folder
-        self._seeds = seeds
+        self._folder = project.folder / "reached"
+        self._seeds = seeds = project.seeds
+        self._models = project.models
         self.items = {item.nodeid: item for item in items}
         self._files: dict[str, list[str]] = {SEEDS: [f"{SEED}{seed}" for seed in seeds]} if seeds else {}
         for name in self.items:
@@ -105,6 +101,14 @@ class CheckSuite:
                     self._records[file] = record
         return [file for file in self._files if file not in self._records]
 
+    def is_model(self, name: str) -> bool:
+        """Whether a check is a seed or a model test, which no time budget leaves out."""
+        return name.startswith((SEED, *self._models))
+
+    def counts(self, file: str) -> tuple[int, int]:
+        """Return how many checks of a recorded file are in use, and how many the file has."""
+        return len(self._records[file].judges), len(self._files[file])
+
     def record(self, file: str, functions: Sequence[Function], folder: Path) -> None:
         """Run a file's checks and cache their coverage. Call this only in a disposable process."""
         tracer = coverage.Coverage(data_file=None, include=sorted({each.file for each in functions}))
@@ -116,13 +120,14 @@ class CheckSuite:
         tracer.start()
         end_cpu_s = time.process_time() + FILE_CPU_S_MAX
         for name in self._files[file]:
-            if time.process_time() > end_cpu_s:
-                break
+            if time.process_time() > end_cpu_s and not self.is_model(name):
+                continue
+            limit_cpu_s = MODEL_CPU_S_MAX if self.is_model(name) else JUDGE_CPU_S_MAX
             tracer.switch_context(name)
             os.environ[CONTEXT] = name
             began, began_cpu_s = time.monotonic(), time.process_time()
             try:
-                with _time_limit(PROCESSES_S_MAX) if has_processes else _short():
+                with _time_limit(PROCESSES_S_MAX) if has_processes else _cpu_limit(limit_cpu_s):
                     self.run_check(name)
             except (Failure, RecordingTimeout):
                 continue  # it fails even without a mutant, or is too slow
@@ -233,10 +238,10 @@ def _end(number: int, frame: object) -> None:
 
 
 @contextlib.contextmanager
-def _short() -> Iterator[None]:
+def _cpu_limit(limit_s: float) -> Iterator[None]:
     signal.signal(signal.SIGPROF, _end)
     # repeats, in case a loop swallows the exception
-    signal.setitimer(signal.ITIMER_PROF, JUDGE_CPU_S_MAX, 10)
+    signal.setitimer(signal.ITIMER_PROF, limit_s, 10)
     try:
         yield
     finally:

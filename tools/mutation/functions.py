@@ -19,13 +19,11 @@ from typing import Final
 
 from mutation.operators import AnyFunction, Change, Changes, Source
 
-GENERATED: Final = "sync"  # the file name prefix of generated modules
 # Not mutated: debugging output, and the quiescence predicates that only the simulation calls.
 UNJUDGED: Final = frozenset({"__repr__", "__str__", "is_at_rest", "at_work"})
 ALSO_ASKED_BY_THE_PRODUCT: Final = frozenset(
     {"CopyOnWrite.is_at_rest", "SessionCleanup.is_at_rest", "SlowDiskTransfer.is_at_rest"}
 )
-WITHOUT_JUDGE: Final = "__main__.py"  # runs only in separate processes
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -80,15 +78,9 @@ def module_name(file: str) -> str:
     return file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-def functions_in(root: Path, places: Iterable[str]) -> list[Function]:
-    """Return the functions to mutate in `places`, which are files or directories under `root`."""
-    found: list[Function] = []
-    for place in places:
-        paths = [root / place] if place.endswith(".py") else sorted((root / place).rglob("*.py"))
-        for path in paths:
-            if not path.name.startswith(GENERATED) and path.name != WITHOUT_JUDGE:
-                found += _functions_of(path.relative_to(root).as_posix(), path.read_bytes())
-    return found
+def functions_in(root: Path, files: Iterable[str]) -> list[Function]:
+    """Return the functions to mutate in `files`, which are relative to `root`."""
+    return [function for file in files for function in _functions_of(file, (root / file).read_bytes())]
 
 
 def _functions_of(file: str, text: bytes) -> Iterator[Function]:
@@ -150,7 +142,7 @@ class Installer:
         loaded = [
             each
             for each in self._loaded.get((function.file, function.first_line), [])
-            if each.__name__ == function.node.name
+            if each.__code__.co_name == function.node.name
         ]
         if not loaded:
             raise LookupError(f"{function.key} is not loaded")

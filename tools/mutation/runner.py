@@ -106,7 +106,7 @@ class MutantRunner:
             elif judge.seed is None:
                 tests_cpu_s += judge.cpu_s
             is_short = processes_s <= PROCESSES_S_MAX if judge.wall_s else tests_cpu_s <= TESTS_CPU_S_MAX
-            if is_short or judge.seed is not None:
+            if is_short or self._bench.is_model(judge.name):
                 chosen.append(judge)
         return chosen
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import sys
 from collections.abc import Iterator
@@ -135,6 +136,12 @@ def test_mutant_is_installed_inside_decorated_function(small: ModuleType) -> Non
     change = "- return left < right\n+ return left <= right"
     assert Installer(["small_module.py"]).install(mutant(small, "less", change))
     assert small.less(1, 1)
+
+
+def test_mutant_is_installed_in_function_named_after_function_it_replaces(small: ModuleType) -> None:
+    functools.wraps(len)(small.Box.add)
+    assert Installer(["small_module.py"]).install(mutant(small, "Box.add", "- return True\n+ return False"))
+    assert not small.Box(1, 0).add(1)
 
 
 def test_mutant_installs_in_generator_and_after_losing_closure_variable(small: ModuleType) -> None:

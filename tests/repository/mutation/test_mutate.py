@@ -37,6 +37,9 @@ def test_is_full_above_size_and_not_below():
 
 def test_next_one_counts_negative_number_up_to_zero():
     assert next_one(-3) == 0
+
+def test_that_fails_without_mutant():
+    assert not is_full(1, 1)
 """
 TESTS_WITH_PROCESSES = """
 import subprocess, sys
@@ -49,13 +52,20 @@ COMMAND = """
 import sys
 from pathlib import Path
 from mutation import runner
-from mutation.__main__ import Project, main
+from mutation.__main__ import main
+from mutation.project import Project
 runner.SPARE_CPU_S = 0.7  # each endless loop takes so long
 here = Path(sys.argv[1])
-project = Project(
-    here, ("small_module.py",), ("test_small.py",), range(0), Path("equivalent.toml"), ("test_processes.py",)
-)
+places = {"small_module.py": ("test_proc*.py",)}
+project = Project(here, ".", places, ("test_small.py",), range(0), Path("equivalent.toml"))
 raise SystemExit(main(sys.argv[2:], project))
+"""
+MAIN = "raise SystemExit"
+NO_BUDGET = """
+from dataclasses import replace
+from mutation import coverage_map
+coverage_map.FILE_CPU_S_MAX = runner.TESTS_CPU_S_MAX = -1
+project = replace(project, models=("test_small.py::test_is_full",))
 """
 EQUAL = """
 [[equal]]
@@ -73,8 +83,8 @@ reason = "its change cannot be made any more"
 """
 
 
-def mutate(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", COMMAND, str(directory), "--jobs", "2", *arguments]
+def mutate(directory: Path, *arguments: str, program: str = COMMAND) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", program, str(directory), "--jobs", "2", *arguments]
     path = f"{Path(__file__).parents[3]}/tools:{directory}"
     return subprocess.run(
         command,
@@ -83,6 +93,15 @@ def mutate(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]
         timeout=120,
         env={"PYTHONPATH": path, "TMPDIR": str(directory)},
     )
+
+
+def test_model_test_kills_mutants_although_time_budgets_are_spent(tmp_path: Path) -> None:
+    (tmp_path / "small_module.py").write_text(MODULE)
+    (tmp_path / "test_small.py").write_text(TESTS)
+    (tmp_path / "equivalent.toml").write_text("")
+    ended = mutate(tmp_path, "--function", "is_full", program=COMMAND.replace(MAIN, NO_BUDGET + MAIN))
+    assert "test_small.py: dropped 2 of 3" in ended.stdout, ended.stdout + ended.stderr
+    assert "\n1 survived" in ended.stdout, "only the boundary"
 
 
 def test_mutation_tester_reports_survivors_and_leaves_source_unchanged(tmp_path: Path) -> None:
@@ -98,6 +117,7 @@ def test_mutation_tester_reports_survivors_and_leaves_source_unchanged(tmp_path:
     assert "return number - number" not in ended.stdout, "killed by a subprocess's wrong output"
     assert "while number <= 0" not in ended.stdout, "marked as equivalent"
     assert "- number += 1\n+ pass" not in ended.stdout, "killed by a timeout"
+    assert "test_small.py: dropped 1 of 3" in ended.stdout
     assert "stale mark" in ended.stderr
     assert "- gone" in ended.stderr
     assert (tmp_path / "small_module.py").read_text() == MODULE
