@@ -57,7 +57,7 @@ def prepare(app: Any) -> None:
 
 
 def name_clients(node_name: str) -> None:
-    """Name this process's clients after the worker: `w1@host:pid` for the node `w1@host`."""
+    """Name this process's clients after the worker: `w1@host:pid-id` for the node `w1@host`."""
     default_name.set_worker(node_name.removesuffix(f"@{socket.gethostname()}"))
 
 

@@ -1,12 +1,22 @@
-"""The name of a client that was given none: `program@host:pid`. All such clients of a process share it."""
+"""The name of a client that was given none: `program@host:pid-id`, such as `app.py@web1:4711-9f3c01ab`.
+
+Invariants:
+  1. No two clients get the same name, because applications test `election.leader() == client.name`. The id
+     is random: a counter would repeat in containers that share a host name and pid 1, and after a restart.
+  2. A name has no slash, because applications use it as one segment of an object name or a file path.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import socket
 import sys
+from typing import Final
 
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX
+
+PATTERN: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)-[0-9a-f]{8}")
 
 _worker: str | None = None
 
@@ -18,11 +28,12 @@ def set_worker(name: str) -> None:
 
 
 def generate(program: str | None = None) -> str:
-    """Return this process's client name. A long program or host name is truncated, but never the pid."""
-    pid = f":{os.getpid()}"
-    free_bytes = CLIENT_NAME_BYTES_MAX - len(pid) - len("@")
+    """Return a new client name. A long program or host name is truncated, but never the pid or the id."""
+    suffix = f":{os.getpid()}-{os.urandom(4).hex()}"
+    free_bytes = CLIENT_NAME_BYTES_MAX - len(suffix) - len("@")
     host = _truncate(socket.gethostname(), free_bytes * 2 // 3)
-    return f"{_truncate(program or _worker or _program(), free_bytes - len(host.encode()))}@{host}{pid}"
+    program = (program or _worker or _program()).rpartition("://")[2]  # a Dask worker's name may be its URL
+    return f"{_truncate(program, free_bytes - len(host.encode()))}@{host}{suffix}".replace("/", "_")
 
 
 def _program() -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import re
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
@@ -19,6 +18,7 @@ import msgspec
 
 from raftcoord import ClaimedItem, ClientInfo, ObjectInfo, QueueItem, aio
 from raftcoord.admin.admin import LastRefusal
+from raftcoord.client import default_name
 from raftcoord.client.handle import checked_count
 from raftcoord.console.health import is_denied, replica_label, replica_role, verdict_of
 from raftcoord.console.overview import Overview, fetch_overview, find_elections, is_election
@@ -57,7 +57,6 @@ PREVIEW_BYTES_MAX: Final = 4096  # larger variables are listed without their val
 PREVIEW_CHARS_MAX: Final = 120
 ApiHandler: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
 _HELD_KINDS: Final = ("lock", "semaphore", "latch", "barrier", "limit")
-_DEFAULT_CLIENT_NAME: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)")
 
 
 class Api:
@@ -468,7 +467,7 @@ def _status_row(summary: QueueSummary) -> dict[str, Any]:
 
 def _claim_row(claim: ClaimedItem[Any]) -> dict[str, Any]:
     worker = escape_controls(claim.worker)
-    process = _DEFAULT_CLIENT_NAME.fullmatch(worker)
+    process = default_name.PATTERN.fullmatch(worker)
     return {
         **_item_row(claim.item),
         "fence": str(claim.fence),  # can exceed JavaScript's exact integers

@@ -77,10 +77,10 @@ def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, t
         worker_of(app, __name__, tmp_path / "log", *options, START_METHOD=start_method) as worker,
     ):
         name, pid = app.tasks["holder"].delay().get(timeout=120)
-        assert name == f"billing@{host}:{pid}"
+        assert name.startswith(f"billing@{host}:{pid}-")
 
         def consumers():
             queues = app.backend.client.names("queues/", kind="queue")
-            return {waiter.name for queue in queues for waiter in queue.waiters}
+            return {waiter.name.rpartition("-")[0] for queue in queues for waiter in queue.waiters}
 
         assert eventually(lambda: consumers() == {f"billing@{host}:{worker.process.pid}"})

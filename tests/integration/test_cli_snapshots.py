@@ -44,7 +44,7 @@ SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 6
 # Whether `top` finds a client busy enough to list depends on the machine's speed.
 LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
 MASKS = [
-    (r"(?<= ago on )\S+@\S+:\d+", "client-ID"),
+    (r"(?<= ago on )\S+@\S+:\d+-[0-9a-f]{8}", "client-ID"),
     (r"^(queue +)(?:[\d.]+ KiB|\d+)(?=  jobs )", r"\1SIZE"),  # a failure record has the host name and pid
     (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import difflib
-import re
 import sys
 import textwrap
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from raftcoord import AccessDenied, ClaimedItem, Client, Queue, QueueStatus, Uns
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import address_option, connected_client, root_option
 from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.client import default_name
 from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import failure_origin, item_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text
@@ -29,7 +29,6 @@ QUEUES_SCANNED_MAX: Final = 20_000  # to find a similar name, or the queues that
 _CLAIMS_SHOWN_MAX: Final = 5
 _ITEM_CHARS_MAX: Final = 80
 _CLAIM_COLUMNS: Final = ("fence", "worker", "age", "time left", "delivery", "item")
-_DEFAULT_NAME: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)")
 
 
 def suggest(*words: str) -> str:
@@ -228,7 +227,7 @@ def status(name: str, as_json: bool) -> None:
 
 def restart_advice(claim: ClaimedItem[Any]) -> str:
     """Say that ending a claim does not free its worker, and where the worker runs."""
-    default = _DEFAULT_NAME.fullmatch(worker_text(claim))
+    default = default_name.PATTERN.fullmatch(worker_text(claim))
     where = f"process {default['pid']} on host {default['host']}" if default else worker_text(claim)
     return (
         "Ending a claim stops a command run by `raftcoord queue claim`, but interrupts no other worker. "
