@@ -66,6 +66,9 @@ type Client struct {
 	gateway   atomic.Uint32 // the index of the URL that a new call tries first
 	watchdogs []watchdog    // by the index of the URL
 	numbering numbering
+
+	grace      time.Duration // deadlineGrace, except in tests
+	isInOutage atomic.Bool   // a withdrawal has outlasted its grace, and no call has succeeded since
 }
 
 // New validates the configuration. It does not connect.
@@ -99,7 +102,7 @@ func New(config Config) (*Client, error) {
 	httpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	config.HTTPClient = &httpClient
 	config.Logger = or(config.Logger, log.Default())
-	client := &Client{config: config, watchdogs: make([]watchdog, len(config.URLs))}
+	client := &Client{config: config, watchdogs: make([]watchdog, len(config.URLs)), grace: deadlineGrace}
 	client.numbering.opening = make(chan struct{}, 1)
 	return client, nil
 }
@@ -116,7 +119,8 @@ type object = map[string]any
 type request struct {
 	route     string
 	body      object
-	key       string // the idempotency key of a write
+	key       string   // the idempotency key of a write
+	session   *session // of a numbered write, which has no key
 	isRead    bool
 	isUrgent  bool      // attempts and pauses take only a third of the time that the context has left
 	startedAt time.Time // when the time for retries began, if that was before the call
@@ -153,7 +157,7 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 	started, hasWarned := or(r.startedAt, time.Now()), false
 	limited, cancel := context.WithDeadline(ctx, started.Add(retryFor))
 	defer cancel()
-	failure := &Error{Route: r.route, Code: ErrUnavailable, isTemporary: true}
+	failure := &Error{Route: r.route, isTemporary: true}
 	// Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
 	first := c.gateway.Load()
 	gateway := first
@@ -168,6 +172,7 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 		}
 		if failure == nil {
 			r.isPending = false
+			c.isInOutage.Store(false)
 			return nil
 		}
 		r.isPending = !r.isRead && (failure.MayHaveApplied || r.isPending && !failure.isOutcome())
@@ -191,6 +196,8 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 	failure.MayHaveApplied = r.isPending
 	if ctx.Err() != nil && failure.isTemporary {
 		failure.cause = ctx.Err()
+	} else if failure.Code == "" { // the time for retries ran out before the first attempt
+		failure.Code = ErrUnavailable
 	}
 	return failure
 }
@@ -247,14 +254,20 @@ func (c *Client) attempt(ctx context.Context, gateway uint32, r *request, out an
 	return nil
 }
 
-// withdraw cancels a waiting write whose outcome is unknown. If the write came first, it returns
+// withdraw cancels a write whose outcome is unknown. If the write came first, it returns
 // isApplied, with the lease if the write was a grant.
 func (c *Client) withdraw(r *request) (isApplied bool, lease string, err error) {
 	var outcome struct {
 		Cancelled bool
 		Lease     string
 	}
-	err = c.cleanUp("wait/cancel", object{"route": r.route, "request": r.encoded}, r.key, &outcome)
+	body := object{"route": r.route, "request": r.encoded}
+	if r.session != nil {
+		t := c.numbering.takeIn(r.session)
+		defer c.numbering.finish(t, time.Time{}, nil)
+		body["once"] = t.once()
+	}
+	err = c.cleanUp("wait/cancel", body, r.key, &outcome)
 	return err == nil && !outcome.Cancelled, outcome.Lease, err
 }
 
@@ -285,23 +298,40 @@ func awaitCleanup(ctx context.Context, grace time.Duration, cleanUp func()) bool
 	return finished.Err() != nil
 }
 
-// waitingWrite is a write that may wait in the cluster. If the caller gives up, the wait is withdrawn.
-func (c *Client) waitingWrite(ctx context.Context, route string, body object) error {
-	r, started := &request{route: route, body: body}, time.Now()
-	if r.wait() == 0 {
-		return c.write(ctx, route, body, nil)
+// awaitWithdrawal is awaitCleanup for the withdrawal of r. A call that never waited keeps its deadline in an
+// outage, but otherwise takes the time to learn its outcome.
+func (c *Client) awaitWithdrawal(ctx context.Context, r *request, withdraw func()) bool {
+	if r.wait() == 0 && c.isInOutage.Load() {
+		return awaitCleanup(ctx, 0, withdraw)
 	}
-	r.key = randomID()
+	isFinished := awaitCleanup(ctx, c.grace, withdraw)
+	if !isFinished {
+		c.isInOutage.Store(true)
+	}
+	return isFinished
+}
+
+// waitingWrite is a write that may wait in the cluster. If the caller gives up, the write is withdrawn.
+func (c *Client) waitingWrite(ctx context.Context, route string, body object) error {
+	send := func(r *request) error { return c.callOrWithdraw(ctx, r) }
+	if r := (&request{route: route, body: body}); r.wait() > 0 {
+		r.key, r.startedAt = randomID(), time.Now()
+		return send(r)
+	}
+	return c.writeWith(ctx, route, body, send)
+}
+
+func (c *Client) callOrWithdraw(ctx context.Context, r *request) error {
 	err := c.call(ctx, r, nil)
 	var failure *Error
 	var isApplied bool
 	var withdrawErr error
 	withdraw := func() { isApplied, _, withdrawErr = c.withdraw(r) }
-	if r.isPending && errors.As(err, &failure) && awaitCleanup(ctx, deadlineGrace, withdraw) {
+	if r.isPending && errors.As(err, &failure) && c.awaitWithdrawal(ctx, r, withdraw) {
 		if isApplied {
 			return nil
 		}
-		failure.MayHaveApplied = withdrawErr != nil || time.Since(started) >= keyLifetime
+		failure.MayHaveApplied = withdrawErr != nil || time.Since(r.startedAt) >= keyLifetime
 	}
 	return err
 }

@@ -170,12 +170,27 @@ func TestACancelledWriteSaysWhetherItApplied(t *testing.T) {
 	failsWith(t, errorOf(lossy.Set(ctx, "v", 1)), context.Canceled)
 	ctx, lossy = interrupted(true)
 	failsWith(t, errorOf(lossy.Get(ctx, "v")), context.Canceled)
+	ctx, lossy = interrupted(true)
+	succeeds(t, NewQueue(lossy, "q").Put(ctx, 1))
+	ctx, lossy = interrupted(false)
+	failsWith(t, NewQueue(lossy, "q").Put(ctx, 2), context.Canceled)
 	waitingPut := object{"name": "q", "value": 1, "wait_ms": pollMs}
 	ctx, lossy = interrupted(true)
 	succeeds(t, lossy.waitingWrite(ctx, "queue/put", waitingPut))
 	ctx, lossy = interrupted(false)
 	failsWith(t, lossy.waitingWrite(ctx, "queue/put", waitingPut), context.Canceled)
-	equal(t, must(NewQueue(client, "q").Size(background)), 1)
+	equal(t, must(NewQueue(client, "q").Size(background)), 2)
+}
+
+// A loop that retries after ErrUnavailable must end with its context.
+func TestACallWithAnEndedContextIsNotUnavailable(t *testing.T) {
+	ctx, client := setup(t)
+	ctx, cancel := context.WithCancel(ctx)
+	cancel()
+	for _, err := range []error{errorOf(client.Get(ctx, "v")), errorOf(client.Add(ctx, "v", 1))} {
+		failsWith(t, err, context.Canceled)
+		equal(t, errors.Is(err, ErrUnavailable), false)
+	}
 }
 
 func TestCallsStayWithTheGatewayThatResponded(t *testing.T) {

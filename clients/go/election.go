@@ -33,7 +33,7 @@ func (e *Election) Campaign(ctx context.Context, value any) (*Leadership, error)
 			return leadership, nil
 		}
 		var releaseErr error
-		isFinished := awaitCleanup(ctx, deadlineGrace, func() { releaseErr = lease.Release() })
+		isFinished := awaitCleanup(ctx, e.client.grace, func() { releaseErr = lease.Release() })
 		if !errors.Is(err, ErrLeaseLost) && (!isTemporary(err) || ctx.Err() != nil) {
 			var failure *Error
 			if errors.As(err, &failure) {

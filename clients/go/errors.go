@@ -52,6 +52,7 @@ type Error struct {
 	RetryAfter time.Duration
 
 	isTemporary bool
+	isLeaseFull bool // the lease can never write again
 	cause       error
 }
 
@@ -72,11 +73,12 @@ func (e *Error) Error() string {
 func (e *Error) Unwrap() error { return e.cause }
 
 // Is reports whether target is this error's Code, or ErrOutcomeUnknown for a call that may have applied.
+// The limit_reached of a lease that has used up its transactions also matches ErrLeaseLost.
 func (e *Error) Is(target error) bool {
 	if target == ErrOutcomeUnknown {
 		return e.MayHaveApplied
 	}
-	return target == e.Code
+	return target == e.Code || target == ErrLeaseLost && e.isLeaseFull
 }
 
 // isOutcome reports whether the error is the cluster's stored response, which covers earlier attempts too.
@@ -131,7 +133,8 @@ func responseError(route string, status int, data []byte) *Error {
 		body.Error, body.Applied = ErrUnavailable, "unknown"
 		body.Message = fmt.Sprintf("status %d from a proxy, or from a server that is not a gateway", status)
 	}
-	isBusy := status == http.StatusTooManyRequests && body.Error != ErrRateLimited
+	isLeaseFull := strings.HasPrefix(body.Message, "this lease has had its 100,000 transactions")
+	isBusy := status == http.StatusTooManyRequests && body.Error != ErrRateLimited && !isLeaseFull
 	return &Error{
 		Route:          route,
 		Code:           body.Error,
@@ -139,5 +142,6 @@ func responseError(route string, status int, data []byte) *Error {
 		MayHaveApplied: body.Applied != "no",
 		RetryAfter:     milliseconds(body.RetryAfterMs),
 		isTemporary:    isBusy || status == http.StatusRequestTimeout || status >= 500 && status <= 504,
+		isLeaseFull:    isLeaseFull,
 	}
 }

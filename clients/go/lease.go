@@ -223,7 +223,7 @@ func (c *Client) abandon(ctx context.Context, call grantCall, r *request, err er
 	var failure *Error
 	if r.isPending && errors.As(err, &failure) {
 		var cleanupErr error
-		isFinished := awaitCleanup(ctx, shorter(r.wait(), deadlineGrace), func() {
+		isFinished := c.awaitWithdrawal(ctx, r, func() {
 			var lease string
 			if _, lease, cleanupErr = c.withdraw(r); lease != "" {
 				cleanupErr = c.release(call.releaseRoute, lease)

@@ -36,6 +36,8 @@ type ticket struct {
 	sequence, acked int64
 }
 
+func (t ticket) once() string { return fmt.Sprintf("%s.%d.%d", t.session.id, t.sequence, t.acked) }
+
 // take returns the next ticket, or false if a session must be opened first.
 func (n *numbering) take() (ticket, bool) {
 	n.mutex.Lock()
@@ -50,6 +52,14 @@ func (n *numbering) take() (ticket, bool) {
 	}
 	s.last++
 	return ticket{s, s.last, s.acked}, true
+}
+
+// takeIn returns the next ticket of s, even if s is no longer the current session.
+func (n *numbering) takeIn(s *session) ticket {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	s.last++
+	return ticket{s, s.last, s.acked}
 }
 
 // finish acknowledges a write, even an abandoned one: its late copies are then refused.
@@ -107,9 +117,14 @@ func (c *Client) nextTicket(ctx context.Context, startedAt time.Time) (ticket, e
 	return ticket{s, 1, 0}, nil
 }
 
-// write makes a write that does not wait and has no lease. A write that may have taken effect never moves
-// to another session or to a key, where it could take effect again.
+// write makes a write that does not wait and has no lease.
 func (c *Client) write(ctx context.Context, route string, body object, out any) error {
+	return c.writeWith(ctx, route, body, func(r *request) error { return c.call(ctx, r, out) })
+}
+
+// writeWith gives a write its number or key, and passes it to send. A write that may have taken effect never
+// moves to another session or to a key, where it could take effect again.
+func (c *Client) writeWith(ctx context.Context, route string, body object, send func(*request) error) error {
 	startedAt := time.Now()
 	t, err := c.nextTicket(ctx, startedAt)
 	if failure, ok := err.(*Error); ok {
@@ -117,14 +132,14 @@ func (c *Client) write(ctx context.Context, route string, body object, out any) 
 		return failure
 	}
 	if t.session != nil {
-		r := &request{route: route, body: clone(body), startedAt: startedAt}
-		r.body["once"] = fmt.Sprintf("%s.%d.%d", t.session.id, t.sequence, t.acked)
-		err = c.call(ctx, r, out)
+		r := &request{route: route, body: clone(body), session: t.session, startedAt: startedAt}
+		r.body["once"] = t.once()
+		err = send(r)
 		c.numbering.finish(t, r.sentAt, err)
 		if r.isPending || !refusesNumbering(err) {
 			return err
 		}
 		c.numbering.useKeys()
 	}
-	return c.call(ctx, &request{route: route, body: body, key: randomID(), startedAt: startedAt}, out)
+	return send(&request{route: route, body: body, key: randomID(), startedAt: startedAt})
 }

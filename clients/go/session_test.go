@@ -184,16 +184,93 @@ func TestACallPastItsDeadlineWithdrawsInTheBackground(t *testing.T) {
 	}
 }
 
+// expiring returns a context whose deadline passes when the returned function is called.
+func expiring(parent context.Context) (context.Context, func()) {
+	ctx, cancel := context.WithCancel(parent)
+	return expiringContext{ctx}, cancel
+}
+
+type expiringContext struct{ context.Context }
+
+func (c expiringContext) Err() error {
+	if c.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+func TestACallPastItsDeadlineSaysWhetherItApplied(t *testing.T) {
+	background, client := setup(t)
+	for _, usesKeys := range []bool{false, true} {
+		name := randomID()
+		late := func(isSent bool) (context.Context, *Client) {
+			ctx, expire := expiring(background)
+			lossy := withFault(client, func(route string, r *http.Request, send sender) (*http.Response, error) {
+				if route != "queue/put" && !strings.HasSuffix(route, "/acquire") {
+					return send()
+				}
+				if isSent {
+					lose(send())
+				}
+				expire()
+				return hang(r)
+			})
+			if lossy.grace = time.Minute; usesKeys {
+				lossy.numbering.keysUntil = time.Now().Add(time.Hour)
+			}
+			return ctx, lossy
+		}
+		for isSent, want := range map[bool]error{true: nil, false: context.DeadlineExceeded} {
+			ctx, lossy := late(isSent)
+			failsWith(t, NewQueue(lossy, name).Put(ctx, 1), want)
+			ctx, lossy = late(isSent)
+			failsWith(t, NewRateLimit(lossy, name, 2, time.Hour).TryAcquire(ctx, 1), want)
+			ctx, lossy = late(isSent)
+			failsWith(t, errorOf(NewSemaphore(lossy, name, 1, longTTL).TryAcquire(ctx)), context.DeadlineExceeded)
+		}
+		equal(t, must(NewQueue(client, name).Size(background)), 1)
+		succeeds(t, NewRateLimit(client, name, 2, time.Hour).TryAcquire(background, 1))
+		succeeds(t, must(NewSemaphore(client, name, 1).TryAcquire(background)).Release())
+	}
+}
+
+func TestOnlyTheFirstCallInAnOutageWaitsForItsWithdrawal(t *testing.T) {
+	background, client := setup(t)
+	var isDown atomic.Bool
+	client = withFault(client, func(_ string, r *http.Request, send sender) (*http.Response, error) {
+		if isDown.Load() {
+			return hang(r)
+		}
+		return send()
+	})
+	queue := NewQueue(client, "q")
+	succeeds(t, queue.Put(background, 1))
+	isDown.Store(true)
+	for _, client.grace = range []time.Duration{time.Millisecond, time.Hour} {
+		ctx, cancel := context.WithTimeout(background, 200*time.Millisecond)
+		started, err := time.Now(), queue.Put(ctx, 2)
+		cancel()
+		equal(t, errors.Is(err, context.DeadlineExceeded) && errors.Is(err, ErrOutcomeUnknown), true)
+		equal(t, time.Since(started) < cleanupTimeout, true)
+	}
+	isDown.Store(false)
+	succeeds(t, queue.Put(background, 3))
+	equal(t, client.isInOutage.Load(), false)
+}
+
 func TestALeaseEndsWhenItsTransactionIsRefused(t *testing.T) {
 	ctx, client := setup(t)
+	const message = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one"
 	full := withFault(client, func(route string, _ *http.Request, send sender) (*http.Response, error) {
 		if route == "transaction" {
-			return respond(410, `{"error": "lease_lost", "message": "full", "applied": "no"}`)
+			return respond(429, `{"error": "limit_reached", "message": "`+message+`", "applied": "no"}`)
 		}
 		return send()
 	})
 	lease := must(NewMutex(full, "m", longTTL).Lock(ctx))
-	failsWith(t, errorOf(lease.Txn().Set("v", 1).Commit(ctx)), ErrLeaseLost)
+	err := errorOf(lease.Txn().Set("v", 1).Commit(ctx))
+	failsWith(t, err, Code("limit_reached"))
+	failsWith(t, err, ErrLeaseLost)
 	failsWith(t, lease.Err(), ErrLeaseLost)
 	succeeds(t, lease.Release())
 	succeeds(t, must(NewMutex(client, "m").TryLock(ctx)).Release())
@@ -235,6 +312,7 @@ func TestALeaseLimitsItsConcurrentWrites(t *testing.T) {
 }
 
 func TestTheDefaultNameFitsOlderGateways(t *testing.T) {
+	equal(t, defaultName("/bin/shop", 42), "shop-42") // programs rebuild it, to compare it with Leader
 	equal(t, defaultName("/bin/"+strings.Repeat("é", 60), 4194304), strings.Repeat("é", 24)+"-4194304")
 }
 

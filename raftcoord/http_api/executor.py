@@ -175,7 +175,7 @@ class Executor:
             ClaimExtend: _extend_claim,
             ElectionAnnounce: _announce,
             VariableSetEphemeral: self._grant,
-            WaitCancel: _cancel_by_key,
+            WaitCancel: _cancel_call,
             SessionOpen: _open_session,
             Transaction: self._transaction,
             **dict.fromkeys((LockAcquire, SemaphoreAcquire, QueueClaim), self._grant),
@@ -239,6 +239,8 @@ class Executor:
                 await session.renew()  # the response was slow, and the lease may even have ended
         if code:
             return call.otherwise(code, payload)
+        if call.kind is not LeaseKind.CLAIM:
+            client.note_grant(session.nonce, session.id, session.valid_until)
         return call.grant(context.lease(call, session, payload), context.valid_ms(session), payload)
 
     @contextlib.asynccontextmanager
@@ -380,15 +382,23 @@ async def _close_unless_cancelled_by_key(session: CallerSession) -> bool:
     return True
 
 
-async def _cancel_by_key(cancel: WaitCancel, context: Context) -> Struct:
-    """Cancel a call. Like another gateway, this takes the session from a request that still waits in it."""
-    if context.key is None:
-        raise ValueError("`wait/cancel` needs the Idempotency-Key header of the call to cancel")
+async def _cancel_call(cancel: WaitCancel, context: Context) -> Struct:
     call = decode_cancelled_call(cancel)
-    if isinstance(call, WriteCall) and call.once is not UNSET:
-        raise ValueError("a write with `once` does not wait, and cannot be cancelled")
+    target = call.once if isinstance(call, WriteCall) else UNSET
     context.identify(call)
     cancel.forget_values()
+    if context.key is not None and target is UNSET and cancel.once is UNSET:
+        return await _cancel_by_key(call, context)
+    if context.key is None and target is not UNSET and cancel.once is not UNSET:
+        return await _cancel_numbered(target, cancel.once, context.client)
+    raise ValueError(
+        "`wait/cancel` needs the Idempotency-Key header of the call to cancel, or else `once` both in "
+        "`request` and beside it"
+    )
+
+
+async def _cancel_by_key(call: Call, context: Context) -> Struct:
+    """Cancel a call. Like another gateway, this takes the session from a request that still waits in it."""
     for _ in range(_CANCEL_ATTEMPTS):
         session = context.call_session(call, may_relay=False)
         await context.client.capacity.start_short_call()
@@ -424,18 +434,36 @@ async def _open_session(call: SessionOpen, context: Context) -> Struct:
 
 async def _numbered_write(call: WriteCall, once: str, context: Context) -> Struct:
     session, sequence, acked = parse_once(once)
-    operation, client = call.operation(context.namespace), context.client
+    operation = call.operation(context.namespace)
     if operation.waits or context.key is not None:
         raise ValueError("`once` cannot be combined with `wait_ms` or an Idempotency-Key header")
+    call.forget_values()
+    return call.respond(*await _request_numbered(context.client, session, (sequence, acked, operation)))
+
+
+async def _cancel_numbered(target_once: str, once: str, client: TokenClient) -> Struct:
+    """Cancel a numbered write, unless it has been applied. The cancellation is a numbered write itself."""
+    session, sequence, acked = parse_once(once)
+    target_session, target, _ = parse_once(target_once)
+    if target_session != session or target == sequence:
+        raise ValueError("a cancellation needs a new sequence number in the session of the write to cancel")
+    code, payload = await _request_numbered(client, session, (sequence, acked, Cancel(target)))
+    if code:
+        raise from_status(code, payload)
+    return responses.Cancellation(payload[0] != Code.OK)
+
+
+async def _request_numbered(
+    client: TokenClient, session: WriteSession, request: tuple[int, int, Operation[Any]]
+) -> Response:
     if session.cluster != client.replicas.cluster:
         raise ApiError("session_lost", "the session is from another cluster", may_be_applied=True)
-    call.forget_values()
-    code, payload, *_ = await relay(client, session.session, session.nonce, (sequence, acked, operation))
+    code, payload, *_ = await relay(client, session.session, session.nonce, request)
     if code in (Code.SESSION_LOST, Code.STALE):  # an earlier copy may have taken effect
         raise ApiError("session_lost", may_be_applied=True)
     if code == Code.LIMIT and payload == _SESSION_FULL:
         raise ApiError("limit_reached", "this session has 100,000 writes above ACKED: acknowledge some")
-    return call.respond(code, payload)
+    return code, payload
 
 
 # Reads
@@ -510,9 +538,9 @@ async def _request_under_lease(
     sequence = HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big")
     code, payload = await session.request(sequence, operation, ends_claim=ends_claim)
     if code == Code.LIMIT and payload == _SESSION_FULL:
+        # The Go and TypeScript clients recognize the start of this message, and end their lease.
         message = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one"
-        # The session stays open: the holder counts on its `valid_ms`, and must stop before others can start.
-        raise ApiError("lease_lost", message)
+        raise ApiError("limit_reached", message)
     return code, payload
 
 
@@ -560,6 +588,10 @@ async def _release(call: LeaseRelease, context: Context) -> Struct:
     if lease.kind is LeaseKind.CLAIM:
         raise ValueError("this lease belongs to a claim: end it with `claim/ack` or `claim/nack`")
     async with _lease_session(lease, context) as session:
+        # If the close is resent, "session lost" passes for its success, so first rule out an ended lease.
+        # A lock that is held only briefly is spared this write.
+        if not context.client.take_fresh_grant(lease.nonce, lease.session):
+            await session.check_alive()
         try:
             await session.close()
         except SessionEnded:

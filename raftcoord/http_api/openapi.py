@@ -48,8 +48,7 @@ _PARAMETERS: Final = {
     "CancelledKey": {
         "name": "Idempotency-Key",
         "in": "header",
-        "required": True,
-        "description": "The idempotency key of the call to cancel.",
+        "description": "The idempotency key of the call to cancel. Required unless the call has `once`.",
         "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
     },
 }

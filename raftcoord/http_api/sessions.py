@@ -32,12 +32,12 @@ from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.errors import Code, NotConnected, RaftcoordError
 from raftcoord.protocol.frames import HEADER_BYTES, encode_frame
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, Cancel, CloseSession, InSession
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, Cancel, CloseSession, Confirm, InSession
 
 # Sequence numbers in a caller's session. Gateways of different releases must agree on them.
 CALL, CANCEL, UNDO, CLOSE, ACK, NACK, RETURN = range(1, 8)
 CANCEL_BY_KEY: Final = UNDO  # only calls without a key are undone
-FORBID_CANCEL_BY_KEY: Final = 16
+FORBID_CANCEL_BY_KEY, CHECK_ALIVE = 16, 17
 HASHED_SEQUENCES: Final = 2**61  # calls under a lease add 56 bits of their nonce to this
 
 PAUSE_INITIAL_S: Final = 0.005
@@ -102,6 +102,10 @@ class CallerSession:
     async def renew(self) -> None:
         """Renew the session."""
         await self._send(_KEEP_ALIVE_ID, _KEEP_ALIVE)
+
+    async def check_alive(self) -> None:
+        """Raise `SessionEnded` if the session has ended. After a lost response, `close` cannot tell that."""
+        await self.renew()
 
     async def request(
         self, sequence: int, operation: Operation[Any], *, ends_claim: bool = False
@@ -306,6 +310,10 @@ class RelayedSession(CallerSession):
         if result.code != Code.DENIED:  # a denial renews nothing
             self.valid_until = sent_at + self.ttl_s
         return result.code, result.payload
+
+    async def check_alive(self) -> None:
+        await self.request(CHECK_ALIVE, Confirm())
+        self.was_sent = False  # the check has no effect
 
     async def close(self) -> None:
         if self._link is not None:

@@ -46,6 +46,8 @@ REJECTION_WINDOW_S: Final = 10.0  # also how long a rejection is cached at most
 REJECTIONS_PER_HOST_MAX: Final = 20  # per window
 REJECTIONS_MAX: Final = 100  # per window
 RETAINED_SESSIONS_MAX: Final = 10_000  # per token, before cluster version 4
+FRESH_LEASES_MAX: Final = 256  # per token; the oldest makes room
+FRESH_LEASE_S: Final = 1.0
 PROBE_TIMEOUT_S: Final = 1.0
 _RECONNECT_PAUSE_S: Final = 0.5
 
@@ -91,6 +93,7 @@ class TokenClient:
         self.rejection: AuthenticationFailed | None = None
         self.sessions_in_use: dict[tuple[bytes, int], asyncio.Event] = {}
         self._retained_until: list[float] = []  # a heap
+        self._fresh_until: dict[tuple[bytes, int], float] = {}  # by the lease's nonce and session
 
     async def request(self, operation: Operation[Any]) -> tuple[int, Any]:
         """Run an operation in the shared session. Raises ApiError if there is no response."""
@@ -123,6 +126,16 @@ class TokenClient:
     def note_leader_address(self) -> None:
         connection = self.core.dispatcher.connection
         self.is_local = connection is None or is_local(connection.address)
+
+    def note_grant(self, nonce: bytes, session: int, valid_until: float) -> None:
+        fresh = self._fresh_until
+        if len(fresh) >= FRESH_LEASES_MAX:
+            del fresh[next(iter(fresh))]
+        fresh[nonce, session] = min(valid_until, self.runtime.clock.now() + FRESH_LEASE_S)
+
+    def take_fresh_grant(self, nonce: bytes, session: int) -> bool:
+        """Whether this gateway has just granted the lease, which cannot have expired. True at most once."""
+        return self._fresh_until.pop((nonce, session), 0.0) > self.runtime.clock.now()
 
     def may_retain_session(self, ttl_s: float) -> bool:
         """Count a session that is kept only for retries, unless there are too many.

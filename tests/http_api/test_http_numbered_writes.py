@@ -52,6 +52,21 @@ def test_numbered_writes_apply_in_any_order_until_acknowledged(gateway, session,
     assert gateway.ok("variable/get", {"name": name})["value"] == 3
 
 
+def test_cancellation_of_a_numbered_write_tells_whether_it_applied(gateway, session, name):
+    def put(sequence):
+        return {"name": name, "value": sequence, "once": f"{session}.{sequence}.0"}
+
+    def cancel(sequence, numbers):
+        body = {"route": "queue/put", "request": put(sequence), "once": f"{session}.{numbers}"}
+        return gateway.post("wait/cancel", body)
+
+    gateway.ok("queue/put", put(1))
+    assert [cancel(1, "2.0").body["cancelled"], cancel(3, "4.0").body["cancelled"]] == [False, True]
+    assert gateway.post("queue/put", put(3)).status == 409
+    assert gateway.ok("queue/size", {"name": name})["size"] == 1
+    assert cancel(1, "5.4").error == LOST
+
+
 def test_invalid_uses_of_once_are_refused(gateway, session, name):
     lease, once = gateway.ok("lock/acquire", {"name": name})["lease"], f"{session}.1.0"
     put = {"name": name, "value": 1}
@@ -64,6 +79,10 @@ def test_invalid_uses_of_once_are_refused(gateway, session, name):
         ("transaction", {"put": [{**put, "once": once}]}, None),
         ("transaction", {"put": [put], "lease": lease, "once": once}, None),
         ("wait/cancel", {"route": "queue/put", "request": {**put, "once": once}}, "key"),
+        ("wait/cancel", {"route": "queue/put", "request": {**put, "once": once}}, None),
+        ("wait/cancel", {"route": "queue/put", "request": {**put, "once": once}, "once": once}, None),
+        ("wait/cancel", {"route": "queue/put", "request": put, "once": once}, None),
+        ("wait/cancel", {"route": "queue/put", "request": put, "once": once}, "key"),
         ("queue/claim", {"name": name, "once": once}, None),
         ("lease/release", {"lease": session}, None),
     ]:
@@ -120,12 +139,13 @@ def small_sessions(tmp_path_factory):
 
 
 @pytest.mark.parametrize("relay_since", [6, 99])
-def test_full_lease_is_reported_as_lost_but_held_until_released(small_sessions, name, relay_since):
+def test_full_lease_is_refused_with_429_and_held_until_released(small_sessions, name, relay_since):
     with GatewayProcess(small_sessions.address, constants={"RELAY_SINCE": relay_since}) as gateway:
         lease = {"lease": gateway.ok("lock/acquire", {"name": name})["lease"]}
         replies = [gateway.post("transaction", {**lease, "add": [{"name": name}]}) for _ in range(5)]
         assert [reply.status for reply in replies[:4]] == [200] * 4
-        assert replies[4].error == (410, "lease_lost", "no")
+        assert replies[4].error == (429, "limit_reached", "no")
+        assert replies[4].body["message"].startswith("this lease has had its 100,000 transactions")
         assert gateway.post("lock/acquire", {"name": name}).error == (409, "held", "no")
         gateway.ok("lease/release", lease)
         gateway.ok("lock/acquire", {"name": name})

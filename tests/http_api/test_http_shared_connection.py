@@ -11,10 +11,12 @@ import contextlib
 import pytest
 
 from raftcoord.client.addresses import KnownReplicas
+from raftcoord.http_api import token_clients
 from raftcoord.http_api.capacity import Capacity
 from raftcoord.http_api.errors import ApiError
 from raftcoord.http_api.executor import Context, Executor
-from raftcoord.http_api.routes.base import Namespace
+from raftcoord.http_api.routes.base import LEASE_TTL_MS_MIN, Namespace
+from raftcoord.http_api.routes.locks import LockAcquire
 from raftcoord.http_api.routes.queue_control import ClaimExtend
 from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew
 from raftcoord.http_api.token_clients import TokenClient
@@ -46,13 +48,17 @@ def disconnect(client):
     assert client.core.dispatcher.connection is None
 
 
-def intercept_next_response(client, handler):
+def intercept_next_response(client, handler, skipped=0):
     """Pass the sequence number of the next response to `handler`, instead of delivering the response."""
     dispatcher = client.core.dispatcher
 
     def on_response(sequence, code, payload):
         del dispatcher.on_response
-        handler(sequence)
+        if skipped:
+            intercept_next_response(client, handler, skipped - 1)
+            dispatcher.__class__.on_response(dispatcher, sequence, code, payload)
+        else:
+            handler(sequence)
 
     dispatcher.on_response = on_response
 
@@ -62,8 +68,12 @@ def reject_as_busy(client):
     intercept_next_response(client, lambda sequence: dispatcher.on_response(sequence, Code.BUSY, ""))
 
 
-@pytest.mark.parametrize("fault", [disconnect, reject_as_busy])
-def test_release_of_an_ended_lease_fails_unless_a_response_was_lost(cluster, gateway, name, fault):
+def lose_response(client, skipped=0):
+    intercept_next_response(client, lambda _: disconnect(client), skipped)
+
+
+@pytest.mark.parametrize("fault", [disconnect, reject_as_busy, lose_response])
+def test_release_of_an_ended_lease_fails(cluster, gateway, name, fault):
     lease = gateway.ok("lock/acquire", {"name": name})["lease"]
     gateway.ok("lease/release", {"lease": lease})
 
@@ -77,18 +87,50 @@ def test_release_of_an_ended_lease_fails_unless_a_response_was_lost(cluster, gat
     asyncio.run(main())
 
 
-def test_release_succeeds_if_its_first_response_was_lost(cluster, gateway, name):
+@pytest.mark.parametrize("skipped", [0, 1], ids=["check", "close"])
+def test_release_succeeds_if_a_response_was_lost(cluster, gateway, name, skipped):
     lease = gateway.ok("lock/acquire", {"name": name, "ttl_ms": 60_000})["lease"]
 
     async def main():
         async with connected(cluster) as client:
             first = client.core.dispatcher.connection
-            intercept_next_response(client, lambda _: disconnect(client))
+            lose_response(client, skipped)
             await execute(client, LeaseRelease(lease=lease))
             assert not first.is_open
 
     asyncio.run(main())
     assert gateway.ok("lock/holders", {"name": name})["holders"] == []
+
+
+def test_only_the_first_release_of_a_fresh_lease_skips_the_check(cluster, name, monkeypatch):
+    monkeypatch.setattr(token_clients, "FRESH_LEASE_S", 60)
+
+    async def main():
+        async with connected(cluster) as client:
+            lease = (await execute(client, LockAcquire(name=name, ttl_ms=60_000))).lease
+            lose_response(client, skipped=1)
+            first = client.core.dispatcher.connection
+            await execute(client, LeaseRelease(lease=lease))
+            assert first.is_open, "the release took two requests"
+            with pytest.raises(ApiError, match="lease_lost"):
+                await execute(client, LeaseRelease(lease=lease))
+            assert not first.is_open
+
+    asyncio.run(main())
+
+
+def test_release_of_a_fresh_lease_fails_after_its_ttl(cluster, gateway, name, monkeypatch):
+    monkeypatch.setattr(token_clients, "FRESH_LEASE_S", 60)
+
+    async def main():
+        async with connected(cluster) as client:
+            lease = (await execute(client, LockAcquire(name=name, ttl_ms=LEASE_TTL_MS_MIN))).lease
+            await asyncio.to_thread(gateway.ok, "lock/acquire", {"name": name, "wait_ms": 50_000})
+            lose_response(client)
+            with pytest.raises(ApiError, match="lease_lost"):
+                await execute(client, LeaseRelease(lease=lease))
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize("route", [LeaseRenew, ClaimExtend])

@@ -51,7 +51,15 @@ export function hasCode<C extends ErrorCode>(
 
 /** Whether a retry of the same request may succeed. */
 export function isTemporary(error: unknown): boolean {
-  return hasCode(error, "unavailable", "outcome_unknown", "limit_reached", "request_timeout", "internal");
+  if (hasCode(error, "limit_reached")) return !isLeaseFull(error);
+  return hasCode(error, "unavailable", "outcome_unknown", "request_timeout", "internal");
+}
+
+/** Whether a lease has used up its transactions, and can never write again. */
+export function isLeaseFull(error: unknown): boolean {
+  return (
+    hasCode(error, "limit_reached") && error.message.includes("this lease has had its 100,000 transactions")
+  );
 }
 
 export function messageOf(error: unknown): string {

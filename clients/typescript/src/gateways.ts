@@ -5,8 +5,6 @@ import { type Fetch, type Reply, send } from "./http.js";
 const UNREACHED = /^(ECONNREFUSED|ENOTFOUND|UND_ERR_CONNECT_TIMEOUT)$/;
 const UNTRUSTED =
   /^(CERT_|ERR_TLS_CERT_ALTNAME_|UNABLE_TO_(GET_ISSUER|VERIFY)_|INVALID_(CA|PURPOSE))|SELF_SIGNED/;
-// Gateways before 0.6.0 report this as `limit_reached`, although no retry can succeed.
-const OLD_LEASE_FULL = "this lease has had its 100,000 transactions";
 const OLD_ONCE_REFUSAL = "unknown field `once`";
 const TOO_OLD = "is older than 0.6.0, and cannot deduplicate this write";
 
@@ -121,8 +119,7 @@ function decode(route: string, origin: string, { status, text }: Reply): object 
     if (body.error === "bad_request" && body.message?.endsWith(OLD_ONCE_REFUSAL)) {
       return new RaftcoordError("unavailable", `${route}: ${origin} ${TOO_OLD}`, body.applied);
     }
-    const code = body.message?.startsWith(OLD_LEASE_FULL) ? "lease_lost" : body.error;
-    return new RaftcoordError(code, message, body.applied, {}, body.retry_after_ms);
+    return new RaftcoordError(body.error, message, body.applied, {}, body.retry_after_ms);
   }
   const code = status >= 500 || [200, 408, 409, 410, 429].includes(status) ? "unavailable" : "bad_response";
   const message = `${route}: HTTP status ${status} from ${origin}, without a gateway's response body`;

@@ -6,7 +6,7 @@
  *   2. A call that fails holds nothing and waits for nothing, unless its error has `applied: "unknown"`.
  */
 import { randomUUID } from "node:crypto";
-import { abortedError, hasCode, RaftcoordError } from "./errors.js";
+import { abortedError, hasCode, isLeaseFull, RaftcoordError } from "./errors.js";
 import { Slots } from "./slots.js";
 import { type Abortable, GRACE_MS, onAbort, sleep, untilAborted } from "./signals.js";
 import { commit, type Transaction, type TransactionResult } from "./transaction.js";
@@ -36,8 +36,6 @@ export interface Grant extends Validity {
 export interface GrantOptions extends Abortable {
   /** Wait indefinitely: "in order" keeps the place in the wait queue from one request to the next. */
   wait?: "in order" | "unordered";
-  /** How long an aborted call awaits its withdrawal. By default, only a call that waits does so. */
-  graceMs?: number;
 }
 
 /** Requests a lease, and withdraws the request if the call fails (invariant 2). */
@@ -45,7 +43,7 @@ export async function acquire<G extends Grant>(
   transport: Transport,
   route: string,
   fields: Body,
-  { signal, wait, graceMs = wait ? GRACE_MS : 0 }: GrantOptions,
+  { signal, wait }: GrantOptions,
 ): Promise<G> {
   const waiting = wait && { wait_ms: WAIT_MS, keep_position: wait === "in order" };
   const request = { ...fields, ttl_ms: fields.ttl_ms ?? TTL_MS, holder: transport.holder, ...waiting };
@@ -65,7 +63,7 @@ export async function acquire<G extends Grant>(
       else {
         if (!isRefused && (isPending || error.applied === "unknown")) {
           const withdrawal = withdraw(transport, route, request, key);
-          error.applied = (await untilAborted(withdrawal, signal, graceMs)) ?? "unknown";
+          error.applied = (await transport.awaitWithdrawal(withdrawal, request, signal)) ?? "unknown";
         }
         throw error;
       }
@@ -173,7 +171,8 @@ export class Lease {
     try {
       return await this.transport.write<T>(route, body, signal);
     } catch (error) {
-      if (hasCode(error, "lease_lost")) this.#lose("a write under it was refused", error);
+      if (hasCode(error, "lease_lost") || isLeaseFull(error))
+        this.#lose("a write under it was refused", error);
       throw error;
     } finally {
       this.#writes.give();

@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { acquire, type GrantOptions, Lease, type LeaseOptions } from "./lease.js";
-import { type Abortable, GRACE_MS, sleep } from "./signals.js";
+import { type Abortable, sleep } from "./signals.js";
 import { toFields, type Transport } from "./transport.js";
 import { list, watchPrefix } from "./variable.js";
 
@@ -62,7 +62,7 @@ export class Service<T> {
       }, leaving);
       if (leaving.aborted) return lease.release();
       this.transport.report(`registering with the service ${this.name} again`, lease.signal.reason);
-      lease = await register({ signal: leaving, graceMs: GRACE_MS }).catch(async (error: unknown) => {
+      lease = await register({ signal: leaving }).catch(async (error: unknown) => {
         if (!leaving.aborted)
           this.transport.report(`could not register with the service ${this.name}`, error);
         await sleep(RETRY_PAUSE_MS, leaving);

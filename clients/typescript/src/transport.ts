@@ -30,7 +30,7 @@ export type Body = Record<string, unknown>;
 
 interface CallOptions extends Abortable {
   /** The idempotency key. A call without a key or `once` must be safe to repeat. */
-  key?: string;
+  key?: string | undefined;
   /** When the caller started to wait, if that was before this call. */
   startedAt?: number;
   /** Retry through an outage of any length. Only for calls that may safely take effect again. */
@@ -39,9 +39,18 @@ interface CallOptions extends Abortable {
   attemptMs?: (mayHurry: boolean) => number;
 }
 
+interface WriteOptions extends CallOptions {
+  startedAt: number;
+  /** Withdraw the write if it is aborted. */
+  withdraws: boolean;
+}
+
+type Sent<T> = T & { sentAt: number };
+
 export class Transport {
   #session: Session | undefined;
   #keysUntil = 0; // the gateways or the cluster are too old for numbered writes
+  #isInOutage = false; // a withdrawal has outlasted its grace, and no call has succeeded since
   readonly #opening = new Slots(1);
 
   constructor(
@@ -57,20 +66,20 @@ export class Transport {
   }
 
   /** Makes a write that does not wait. */
-  async write<T>(route: string, body: Body, signal?: AbortSignal): Promise<T> {
-    const startedAt = performance.now();
+  async write<T>(route: string, body: Body, signal?: AbortSignal, withdraws = false): Promise<T> {
+    const options = { signal, withdraws, startedAt: performance.now() };
     if (body.lease === undefined) {
       if (this.#needsSession) {
         body = copyOf(body);
-        await this.#openSession(route, { signal, startedAt });
+        await this.#openSession(route, options);
       }
       try {
-        if (this.#session) return await this.#numbered<T>(this.#session, route, body, { signal, startedAt });
+        if (this.#session) return await this.#numbered<T>(this.#session, route, body, options);
       } catch (error) {
         if (!refusesNumbers(error) || error.applied !== "no") throw error; // invariant 1
       }
     }
-    return this.call<T>(route, body, { signal, startedAt, key: randomUUID() });
+    return this.#send<T>(route, body, { ...options, key: randomUUID() }, undefined);
   }
 
   get #needsSession(): boolean {
@@ -83,7 +92,7 @@ export class Transport {
   }
 
   /** Opens one session for all concurrent writes, or falls back to keys. */
-  async #openSession(route: string, options: Abortable & { startedAt: number }): Promise<void> {
+  async #openSession(route: string, options: WriteOptions): Promise<void> {
     type Opened = { session: string; ttl_ms: number };
     if (!(await this.#opening.take(options.signal))) throw abortedError(route, "no", options.signal);
     try {
@@ -102,11 +111,11 @@ export class Transport {
     }
   }
 
-  async #numbered<T>(session: Session, route: string, body: Body, options: CallOptions): Promise<T> {
+  async #numbered<T>(session: Session, route: string, body: Body, options: WriteOptions): Promise<T> {
     const { sequence, once } = session.begin();
     const sentAt = performance.now();
     try {
-      const result = await this.call<T>(route, { ...body, once }, options);
+      const result = await this.#send<T>(route, { ...body, once }, options, session);
       session.extend(result.sentAt);
       return result;
     } catch (error) {
@@ -120,7 +129,7 @@ export class Transport {
   }
 
   /** Returns the response body, and `sentAt`: when the successful attempt was sent. */
-  async call<T>(route: string, body: Body, options: CallOptions): Promise<T & { sentAt: number }> {
+  async call<T>(route: string, body: Body, options: CallOptions): Promise<Sent<T>> {
     const { gateways } = this;
     const { signal, key, persistent, startedAt = performance.now() } = options;
     const isWrite = (key ?? body.once) !== undefined;
@@ -147,7 +156,10 @@ export class Transport {
         waits: waitMs > 0,
       });
       if (gateway !== first && !isTemporary(outcome)) gateways.current = gateway;
-      if (!(outcome instanceof RaftcoordError)) return Object.assign(outcome as T & object, { sentAt });
+      if (!(outcome instanceof RaftcoordError)) {
+        this.#isInOutage = false;
+        return Object.assign(outcome as T & object, { sentAt });
+      }
       if (isWrite && outcome.applied === "unknown") applied = "unknown";
       outcome.applied = hasCode(outcome, ...STORED_REFUSALS) ? "no" : applied;
       if (!isTemporary(outcome)) throw outcome;
@@ -173,12 +185,19 @@ export class Transport {
   }
 
   /** Withdraws a call. If the call took effect first, `cancelled` is false, and a grant's `lease` is given. */
-  async cancel(route: string, request: Body, key: string): Promise<{ cancelled: boolean; lease?: string }> {
-    return this.cleanUp("wait/cancel", { route, request }, key);
+  async cancel(route: string, request: Body, key: string | undefined, session?: Session) {
+    type Cancellation = { cancelled: boolean; lease?: string };
+    const number = session?.begin();
+    try {
+      return await this.cleanUp<Cancellation>("wait/cancel", { route, request, once: number?.once }, key);
+    } finally {
+      if (number) session?.finish(number.sequence);
+    }
   }
 
   /** Makes a call that must not delay a shutdown for long, even if one gateway hangs. */
-  async cleanUp<T>(route: string, body: Body, key: string = randomUUID()): Promise<T> {
+  async cleanUp<T>(route: string, body: Body, key?: string): Promise<Sent<T>> {
+    if (body.once === undefined) key ??= randomUUID();
     const signal = AbortSignal.timeout(CLEANUP_MS);
     const attemptMs = (mayHurry: boolean) => (mayHurry ? GRACE_MS / 2 : CLEANUP_MS / 3);
     return this.call<T>(route, body, { key, signal, attemptMs }).catch((error: unknown) => {
@@ -187,12 +206,25 @@ export class Transport {
     });
   }
 
-  /** Makes a write that waits while the gateway responds with `notReady`, and withdraws the wait on abort. */
+  /**
+   * Returns the result of a withdrawal, or undefined if it takes too long after the abort. A call that never
+   * waited ends at once in an outage, but otherwise takes the time to learn its outcome.
+   */
+  async awaitWithdrawal<T>(withdrawal: Promise<T>, request: Body, signal: AbortSignal | undefined) {
+    const graceMs = this.#isInOutage && !request.wait_ms ? 0 : GRACE_MS;
+    const outcome = await untilAborted(withdrawal, signal, graceMs);
+    if (outcome === undefined && graceMs) this.#isInOutage = true;
+    return outcome;
+  }
+
+  /** Makes a write that waits while the gateway responds with `notReady`, and withdraws it on abort. */
   async writeWhenReady<T>(route: string, body: Body, notReady: string, signal?: AbortSignal): Promise<T> {
     body = copyOf(body); // a cancellation with another body would miss the write
     for (let waits = false; ; waits = true) {
       try {
-        return await (waits ? this.#wait<T>(route, body, signal) : this.write<T>(route, body, signal));
+        if (!waits) return await this.write<T>(route, body, signal, true);
+        const options = { signal, withdraws: true, startedAt: performance.now(), key: randomUUID() };
+        return await this.#send<T>(route, { ...body, wait_ms: WAIT_MS }, options, undefined);
       } catch (error) {
         if (!hasCode(error, notReady)) throw error;
         await sleep(Math.max((error.retryAfterMs ?? 0) - WAIT_MS / 2, 0), signal);
@@ -200,20 +232,21 @@ export class Transport {
     }
   }
 
-  async #wait<T>(route: string, body: Body, signal: AbortSignal | undefined): Promise<T> {
-    const [request, key, startedAt] = [{ ...body, wait_ms: WAIT_MS }, randomUUID(), performance.now()];
+  /** Sends a write that has a key, or a number in `session`. */
+  async #send<T>(route: string, request: Body, options: WriteOptions, session: Session | undefined) {
+    const { key, signal, startedAt } = options;
     try {
-      return await this.call<T>(route, request, { key, signal });
+      return await this.call<T>(route, request, options);
     } catch (error) {
-      if (!hasCode(error, "aborted") || error.applied === "no") throw error;
+      if (!options.withdraws || !hasCode(error, "aborted") || error.applied === "no") throw error;
       const withdraw = async () => {
-        const { cancelled } = await this.cancel(route, request, key);
+        const { cancelled } = await this.cancel(route, request, key, session);
         if (performance.now() > startedAt + RETRY_MS) return undefined; // invariant 2
         // If the write came first, fetch its stored response.
         return cancelled ? "cancelled" : { result: await this.cleanUp<T>(route, request, key) };
       };
       const withdrawal = withdraw().catch(() => undefined);
-      const outcome = await untilAborted(withdrawal, signal, GRACE_MS);
+      const outcome = await this.awaitWithdrawal(withdrawal, request, signal);
       if (typeof outcome === "object") return outcome.result;
       if (outcome) error.applied = "no";
       throw error;

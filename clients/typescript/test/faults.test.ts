@@ -327,17 +327,56 @@ for (const [name, call] of Object.entries({
   permit: (client: Client, signal: AbortSignal) =>
     client.rateLimit("a", { limit: 1, perMs: 1 }).acquire({ signal }),
 })) {
-  test(`an aborted ${name} that never waited is not withdrawn`, async (t) => {
+  for (const cancelled of [true, false]) {
+    test(`an aborted ${name} that never waited reports that it was ${cancelled ? "withdrawn" : "applied"}`, async (t) => {
+      stretch(t, GRACE_MS);
+      const stop = new AbortController();
+      const steps = [after(() => stop.abort(), hang), ok({ cancelled }), ok({ enqueued: true })];
+      const { client, requests } = await serveAll(t, ok({ session: "S", ttl_ms: 60_000 }), ...steps);
+      const outcome = call(client, stop.signal);
+      await (cancelled ? assert.rejects(outcome, { code: "aborted", applied: "no" }) : outcome);
+      const numbers = requests.slice(1).map(({ body }) => body.once);
+      assert.deepEqual(numbers, cancelled ? ["S.1.0", "S.2.0"] : ["S.1.0", "S.2.0", "S.1.0"]);
+      assert.deepEqual([requests[2]?.key, requests[2]?.body.request], [undefined, requests[1]?.body]);
+    });
+  }
+
+  test(`an aborted ${name} that never waited is withdrawn under its key`, async (t) => {
+    stretch(t, GRACE_MS);
     const stop = new AbortController();
-    const { client, requests } = await serve(
-      t,
-      after(() => stop.abort(), hang),
-      ok({ cancelled: true }),
-    );
-    await assert.rejects(call(client, stop.signal), { code: "aborted", applied: "unknown" });
-    assert.equal(requests.length, 1);
+    const steps = [after(() => stop.abort(), hang), ok({ cancelled: true })];
+    const { client, keys } = await serve(t, ...steps);
+    await assert.rejects(call(client, stop.signal), { code: "aborted", applied: "no" });
+    assert.deepEqual(keys(), [0, 0]);
   });
 }
+
+test("only the first tryAcquire in an outage awaits its withdrawal", async (t) => {
+  const cancel = held();
+  let stop = new AbortController();
+  const aborted = after(() => stop.abort(), hang);
+  const steps = [
+    aborted,
+    cancel.step,
+    aborted,
+    cancel.step,
+    ok({ size: 0 }),
+    aborted,
+    ok({ cancelled: true }),
+  ];
+  const { client, received } = await serve(t, ...steps);
+  const attempt = (applied: string) =>
+    assert.rejects(client.lock("a").tryAcquire((stop = new AbortController())), { applied });
+  stretch(t, GRACE_MS / 2); // the withdrawals' first attempts
+  await attempt("unknown");
+  await received(2);
+  stretch(t, GRACE_MS);
+  await attempt("unknown");
+  await received(4);
+  cancel.respond(ok({ cancelled: true }));
+  await client.queue("a").size();
+  await attempt("no");
+});
 
 for (const method of ["acquire", "tryAcquire"] as const) {
   test(`an aborted ${method} in an outage is withdrawn in the background`, async (t) => {
@@ -410,7 +449,7 @@ for (const code of ["lease_lost", "limit_reached"]) {
     const full = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one";
     const { client, routes } = await serve(t, grant(), ok(), refuse(code, "no", full), ok());
     const leading = client.election("a").run(1, async (leadership) => {
-      await assert.rejects(leadership.transaction({}), { code: "lease_lost" });
+      await assert.rejects(leadership.transaction({}), { code });
       assert.ok(leadership.signal.aborted);
     });
     await assert.rejects(leading, { code: "lease_lost" });

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Final, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from raftcoord.http_api import responses
 from raftcoord.http_api.routes.base import (
     Call,
     Holder,
     LeaseCall,
+    Once,
 )
 from raftcoord.http_api.routes.locks import (
     LockAcquire,
@@ -63,10 +64,11 @@ CANCELLABLE: Final[dict[str, type[Call]]] = {
 
 
 class WaitCancel(Call):
-    """Cancel a waiting call by its idempotency key.
+    """Cancel a call that has an idempotency key or a number.
 
     Send that call's `Idempotency-Key` and namespace. A grant that came first is not undone: the response has
-    its `lease`. Retries are safe, and the cancellation also works if it overtakes the call.
+    its `lease`. Retries are safe, and the cancellation also works if it overtakes the call. To cancel a
+    numbered write, send no key, and put a new number of the write's session in `once`.
     """
 
     path, returns = "wait/cancel", responses.Cancellation
@@ -83,3 +85,4 @@ class WaitCancel(Call):
         Meta(description="The route of the call."),
     ]
     request: Annotated[dict[str, Any], Meta(description="The body of the call.")]
+    once: Once | UnsetType = UNSET

@@ -45,7 +45,7 @@ class Transaction(WriteCall):
 
     A transaction has at most 64 conditions and 64 changes, including `lease` and `ack`. It may change each
     variable only once. A transaction with a `lease` also renews the lease. After 100,000
-    transactions under one lease, the next gets `lease_lost`: release the lease, and get a new one.
+    transactions under one lease, the next gets `limit_reached`: release it, and get a new one.
     """
 
     path, returns = "transaction", responses.TransactionResult
