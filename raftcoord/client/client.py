@@ -1,17 +1,15 @@
 """The base class of the asyncio client. It creates its `Core` on first use, and knows no object kinds.
 
-Invariants:
-  1. A client is used from one event loop at a time. In a forked child, or on a new loop after the old one was
-     closed, it opens a new session and keeps the addresses that it has learned.
+`current/cores.py` decides which core serves a call after a fork or on another event loop. A new core opens a
+new session, and keeps the addresses that the client has learned.
 """
 
 from __future__ import annotations
 
-import asyncio
 import pkgutil
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self
+from typing import Any, Literal, Self
 
 from raftcoord.client import default_name, fencing, forking, green
 from raftcoord.client.addresses import (
@@ -28,13 +26,16 @@ from raftcoord.client.addresses import (
 )
 from raftcoord.client.callbacks import Callback, callback_name, wrap_callback
 from raftcoord.client.core import Core
+from raftcoord.client.current.cores import Cores
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope
 from raftcoord.client.current.spawn import inherited_target
+from raftcoord.client.fencing import in_force as fences_in_force
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.leaks import unclosed_clients
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
+from raftcoord.client.session.interface import LoopCore, SessionAccess
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
@@ -49,26 +50,6 @@ from raftcoord.runtime.threads import run_in_thread
 logger = get_logger(__name__)
 
 Listener = Callable[[ClientState], object]
-
-
-class OtherLoops(Protocol):
-    """Gives a shared client a session for each event loop. `own` is the core that the client runs itself."""
-
-    @property
-    def cluster_version(self) -> int | None:
-        """The cluster version that any loop's session has learned."""
-
-    def current_core(self, own: Core | None) -> Core | None:
-        """Return the running loop's core, or None if it has none yet."""
-
-    def for_running_loop(self, notify: Callback) -> Callback:
-        """Restrict a listener to the running loop's session."""
-
-    async def borrow_if_needed(self, own: Core | None) -> None:
-        """Give the running loop a core, unless it has one or should get the client's own."""
-
-    async def close(self, own: Core | None) -> None:
-        """Close all sessions other than `own`."""
 
 
 class AsyncClientBase:
@@ -110,8 +91,7 @@ class AsyncClientBase:
         self._requires_address = require_address
         self._runtime = runtime or Runtime()
         self._listeners: list[tuple[Listener, Callback]] = []
-        self._own_core: Core | None = None
-        self._loops: OtherLoops | None = None
+        self._cores: Cores[Core] = Cores()
         self._closed = False
         unclosed_clients.add(self)
         if set_as_default:
@@ -150,19 +130,19 @@ class AsyncClientBase:
     def state(self) -> ClientState:
         if self._closed:
             return ClientState.LOST
-        core = self._core  # look it up once: its event loop may be ending on another thread
-        return ClientState.NEW if core is None or core.is_inherited else core.state
+        core = self._cores.in_this_process()
+        return ClientState.NEW if core is None else core.state
 
     @property
     def session_id(self) -> int | None:
         """The id of the current session, or None if there is no session."""
-        core = self._core
-        return None if core is None or self._closed or core.is_inherited else core.session.id or None
+        core = self._cores.in_this_process()
+        return None if core is None or self._closed else core.session.id or None
 
     @property
     def _is_in_use(self) -> bool:
         """Whether the client has a session in this process, or is opening one."""
-        return (core := self._core) is not None and not self._closed and not core.is_inherited
+        return self._cores.in_this_process() is not None and not self._closed
 
     @property
     def closed(self) -> bool:
@@ -173,9 +153,7 @@ class AsyncClientBase:
         block.
         """
         notify = wrap_callback(listener, "add_listener")
-        self._listeners.append(
-            (listener, notify if self._loops is None else self._loops.for_running_loop(notify))
-        )
+        self._listeners.append((listener, self._cores.for_running_loop(notify)))
 
     def remove_listener(self, listener: Listener) -> None:
         """Remove a listener that was added with `add_listener`. An unknown listener is ignored."""
@@ -209,18 +187,8 @@ class AsyncClientBase:
         self._closed = True
         registry.forget(self)
         unclosed_clients.discard(self)
-        fencing.leave_all(self._core)
-        core = self._own_core
-        try:
-            if core is not None and core.is_inherited:
-                forking.leak(core)
-            elif core is not None and core.loop is asyncio.get_running_loop():
-                await core.close()
-        finally:
-            if self._loops is not None:
-                await self._loops.close(core)
-        if core is not None and not core.is_inherited and core.loop is not asyncio.get_running_loop():
-            await core.close_from_other_loop()
+        fencing.leave_all(self._cores.current())
+        await self._cores.close()
 
     async def __aenter__(self) -> Self:
         try:
@@ -283,10 +251,10 @@ class AsyncClientBase:
         """Send one request, and return the response code and payload. `Dispatcher.request` has the
         details.
         """
-        if fencing.in_force and fencing.is_write(operation) and (fences := fencing.for_write()):
+        if fences_in_force and fencing.is_write(operation) and (fences := fencing.for_write()):
             return fencing.request(fences, self._open, operation, timeout_s, session)
-        core = self._own_core
-        if (
+        core = self._cores.own
+        if (  # the slow path: there is no core yet, or it belongs to another process, thread or loop
             core is None
             or core.generation != forking.current_generation()
             # `asyncio.get_running_loop` could detect this too, but costs a system call each time.
@@ -302,7 +270,7 @@ class AsyncClientBase:
         self, operation: Operation[ResultT], timeout_s: float | None, session: ClientSession | None
     ) -> tuple[int, Any]:
         core = await self._open()
-        return await core.dispatcher.request(operation, timeout_s, session)
+        return await core.request(operation, timeout_s, session)
 
     async def subscribe(self, operation: Operation[Any]) -> PendingRead:
         """Start a long-polling read that any replica may serve (the request `follow` on the wire)."""
@@ -311,82 +279,61 @@ class AsyncClientBase:
     async def request_from_follower(self, request: str, *arguments: Any) -> PendingRead:
         """Start a request that any replica may serve. Its result is None if the caller should retry."""
         core = await self._open()
-        core.start()
-        return core.follower_reads.read(request, *arguments)
+        return core.request_from_follower(request, *arguments)
 
     @property
     def cluster_version(self) -> int | None:
         """The cluster version, or None until a replica has reported it."""
-        # `release_on_close` asks on the loop thread, which has borrowed no core.
-        source = self._core or self._loops
-        return None if source is None else source.cluster_version
+        return self._cores.cluster_version
 
     def _cork_writes(self) -> None:
         """Buffer the requests of the tasks that are ready now, so that they share one write and one log
         entry.
         """
-        if self._is_in_use and (connection := self.core.dispatcher.connection) is not None:
-            connection.send(b"", cork=True)
+        if not self._closed and (core := self._cores.in_this_process()) is not None:
+            core.cork_writes()
 
     def _is_unsupported(self, operation: type[Operation[Any]]) -> bool:
         """Whether the cluster version is known to be too old for `operation`."""
-        return self.cluster_version is not None and self.cluster_version < operation.since
+        version = self.cluster_version
+        return version is not None and version < operation.since
 
     @property
-    def core(self) -> Core:
-        """The current `Core`. Available only after the first call."""
-        core = self._own_core if self._loops is None else self._loops.current_core(self._own_core)
+    def core(self) -> SessionAccess:
+        """The session of the running event loop. Available only after the first call."""
+        core = self._cores.current()
         assert core is not None
         return core
 
-    @property
-    def _core(self) -> Core | None:
-        return self._own_core if self._loops is None else self._loops.current_core(self._own_core)
-
-    async def _open(self) -> Core:
-        """Return the `Core` for this process and event loop. Create it, and find a cluster, if necessary."""
+    async def _open(self) -> LoopCore:
+        """Return the core for this process and event loop. Create it, and find a cluster, if necessary."""
         if self._closed:
             raise ClientClosed("the client is closed")
-        if self._own_core is not None and self._own_core.is_inherited:
-            forking.leak(self._own_core)
-            self._own_core = None
-        if self._loops is not None:
-            await self._loops.borrow_if_needed(self._own_core)
-        if not self._check_loop():
-            self._own_core = None
+        await self._cores.prepare()
         if self._replicas is None:
             await run_in_thread(self.find_cluster)
             if self._closed:
                 raise ClientClosed("the client is closed")
-        if self._core is None:
-            self._own_core = Core(
-                self.replicas,
-                self._token,
-                name=self.name,
-                ttl_s=self._ttl_s,
-                timeout_s=self._timeout_s,
-                runtime=self._runtime,
-                on_state=self._notify_listeners,
-            )
-            if self._slow_call_s is not None:
-                from raftcoord.client.session.slow_calls import log_slow_calls
+        if (core := self._cores.current()) is None:
+            core = self._cores.own = self._new_core()
+        return core
 
-                log_slow_calls(
-                    self._own_core.dispatcher, "request", self._slow_call_s, self._own_core.loop.time
-                )
-                log_slow_calls(self._own_core, "read", self._slow_call_s, self._own_core.loop.time)
-        return self.core
+    def _new_core(self) -> Core:
+        core = Core(
+            self.replicas,
+            self._token,
+            name=self.name,
+            ttl_s=self._ttl_s,
+            timeout_s=self._timeout_s,
+            runtime=self._runtime,
+            on_state=self._notify_listeners,
+        )
+        if self._slow_call_s is not None:
+            from raftcoord.client.session.slow_calls import log_slow_calls
 
-    def _check_loop(self) -> bool:
-        """Return False if the core's event loop is closed. Raise RuntimeError if it is another open loop."""
-        if self._core is None or self._core.is_inherited or self._core.loop is asyncio.get_running_loop():
-            return True
-        if not self._core.loop.is_closed():
-            raise RuntimeError(
-                "this client belongs to another event loop: create one client per loop, or create none and "
-                "set RAFTCOORD_ADDRESS, which serves any number of loops"
-            )
-        return False
+            log_slow_calls(core.dispatcher, "request", self._slow_call_s, core.loop.time)
+            log_slow_calls(core, "read", self._slow_call_s, core.loop.time)
+        return core
 
     def find_cluster(self) -> None:
         """Find or start a local cluster if the client was given no address. Blocks the calling thread."""

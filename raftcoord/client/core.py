@@ -14,14 +14,15 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-from collections.abc import Callable
+import functools
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from raftcoord.client import fencing, forking, green
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.background import BackgroundTasks
 from raftcoord.client.call_owner import Owner
-from raftcoord.client.follower_reads import FollowerReads
+from raftcoord.client.follower_reads import FollowerReads, PendingRead
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.backoff import Backoff
 from raftcoord.client.net.resolver import Resolver
@@ -67,6 +68,8 @@ _CONNECTION_LEVEL_CODES: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN,
 
 class Core:
     """The state of a client within one process and event loop, from first use until it is closed.
+
+    It implements `LoopCore`, which documents the members that handles and the client use.
 
     Args:
         replicas: the known addresses. The core adds the addresses that replicas advertise.
@@ -149,6 +152,22 @@ class Core:
     def _is_connected(self) -> bool:
         return self.state is ClientState.CONNECTED
 
+    def request(
+        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None = None
+    ) -> Coroutine[Any, Any, tuple[int, Any]]:
+        return self.dispatcher.request(operation, timeout_s, session)
+
+    def retry_check(self, operation: Operation[Any]) -> Callable[[], bool]:
+        return functools.partial(self.dispatcher.should_retry, operation, self.dispatcher.sessions_ended)
+
+    def request_from_follower(self, request: str, *arguments: Any) -> PendingRead:
+        self.start()
+        return self.follower_reads.read(request, *arguments)
+
+    def cork_writes(self) -> None:
+        if (connection := self.dispatcher.connection) is not None:
+            connection.send(b"", cork=True)
+
     async def read(self, operation: Operation[Any], timeout_s: float | None) -> tuple[int, Any]:
         """Try a linearizable read on a follower, and fall back to the leader. Behaves like
         `Dispatcher.request`.
@@ -168,7 +187,6 @@ class Core:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this core was inherited through a fork. If so, it must not be used, closed or freed."""
         return self.generation != forking.current_generation()
 
     def at_work(self) -> list[object]:
@@ -269,7 +287,6 @@ class Core:
             await asyncio.wait({asyncio.wrap_future(closed)}, timeout=2 * CLOSE_TIMEOUT_S)
 
     def timeout_reason(self, *, was_sent: bool) -> str:
-        """Return one line that explains why a call got no response, and what to do."""
         if self._is_connected:
             if not was_sent:
                 return "too many calls were queued for sending"
@@ -284,26 +301,18 @@ class Core:
     # Session
 
     def is_alive(self, session: ClientSession) -> bool:
-        """Whether `session` has certainly not expired. Reads the clock, because timers can fire late.
-
-        Thread-safe.
-        """
+        # Read the clock, because timers can fire late.
         return not self.is_inherited and session.is_alive(self._runtime.clock.now())
 
     def call_when_lost(self, key: _K, function: Callable[[_K], None], owner: Owner | None = None) -> None:
-        """Call `function(key)` when the current session is lost, unless `forget(key)` is called first.
-
-        Args:
-            owner: the task or thread that loses a hold with the session, if any.
-        """
         self._on_lost[key] = function, owner
 
     def release_on_close(self, key: object, operation: Callable[[], Operation[Any] | None]) -> None:
-        """Send what `operation` returns, if anything, just before `close` ends the session.
-
-        This is for a hold that needs a different release than the end of the session. `forget` cancels it.
-        """
         self._on_close[key] = operation
+
+    def holders(self) -> list[Owner]:
+        """Return the threads and tasks that hold a lock, lease or claim. Thread-safe."""
+        return [owner for _, owner in self._on_lost.copy().values() if owner is not None]
 
     def _final_releases(self) -> list[Operation[Any]]:
         return [operation for make in self._on_close.values() if (operation := make()) is not None]
@@ -322,7 +331,6 @@ class Core:
         self._end_session(reason, SessionLost(f"session {session.id} has ended: {reason}"))
 
     def loss_reason(self, session: ClientSession) -> str:
-        """Return one line that explains why `session` is lost, or is about to be. Thread-safe."""
         if self.is_inherited:
             return "it belongs to the parent of this forked process"
         return session.loss_reason or self._stall_reason() or _NOT_RENEWED

@@ -22,11 +22,12 @@ import functools
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context, ContextVar, Token, copy_context
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftcoord.client import green
 from raftcoord.client.call_owner import Owner, current_owner
 from raftcoord.client.logs import get_logger
+from raftcoord.client.session.interface import SessionAccess
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import LockLost, SessionLost
 from raftcoord.protocol.operation import Needs, Operation
@@ -41,7 +42,7 @@ Sender: TypeAlias = Callable[["Fence", Send, Operation[Any]], Awaitable[tuple[in
 _OWNED: Final = "_raftcoord_fences"
 _inherited: Final[ContextVar[Fences]] = ContextVar("raftcoord_inherited_fences", default=())
 _override: Final[ContextVar[Fences | None]] = ContextVar("raftcoord_fence_override", default=None)
-_warned_cores: Final[weakref.WeakSet[_Core]] = weakref.WeakSet()
+_warned_cores: Final[weakref.WeakSet[SessionAccess]] = weakref.WeakSet()
 
 in_force: Final[set[object]] = set()
 
@@ -50,19 +51,6 @@ class FencedLockLost(LockLost):
     """The error of a fenced write. Unlike an outage, it recurs on every retry, so retry loops must stop."""
 
     was_sent = True
-
-
-class _Core(Protocol):
-    """The part of `Core` that this module needs. `core.py` depends on this module."""
-
-    cluster_version: int | None
-
-    @property
-    def dispatcher(self) -> Any: ...
-    @property
-    def is_inherited(self) -> bool: ...
-    def is_alive(self, session: ClientSession) -> bool: ...
-    def loss_reason(self, session: ClientSession) -> str: ...
 
 
 class Fence:
@@ -79,7 +67,7 @@ class Fence:
 
     token: int
     session: ClientSession
-    core: _Core
+    core: SessionAccess
 
     def __init__(self, what: str, sender: Sender | None = None, *, only_warns: bool = False) -> None:
         self.what = what
@@ -119,7 +107,7 @@ class Fence:
     def is_in_force(self) -> bool:
         return self._reference in in_force and not self.core.is_inherited
 
-    def enforce(self, owner: Owner, token: int, session: ClientSession, core: _Core) -> None:
+    def enforce(self, owner: Owner, token: int, session: ClientSession, core: SessionAccess) -> None:
         """Start applying to the writes of `owner`."""
         self.token, self.session, self.core = token, session, core
         in_force.add(self._reference)
@@ -239,7 +227,7 @@ def callback_context() -> Context:
 
 async def request(
     fences: Fences,
-    open_core: Callable[[], Awaitable[_Core]],
+    open_core: Callable[[], Awaitable[SessionAccess]],
     operation: Operation[Any],
     timeout_s: float | None,
     session: ClientSession | None,
@@ -259,7 +247,7 @@ async def request(
         )
     if own and session is None:
         session = own[0].session  # a core has only one live session
-    send: Send = functools.partial(core.dispatcher.request, timeout_s=timeout_s, session=session)
+    send: Send = functools.partial(core.request, timeout_s=timeout_s, session=session)
     for fence in own:
         if fence.sender is not None:
             send = functools.partial(fence.sender, fence, send)

@@ -24,9 +24,9 @@ from msgspec import Struct
 from raftcoord.client.call_owner import Owner, current_owner, is_running, parent_owner
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.core import Core
 from raftcoord.client.fencing import Fence, Sender
 from raftcoord.client.logs import get_logger
+from raftcoord.client.session.interface import SessionAccess
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import LockLost, NotHolder
 
@@ -41,7 +41,7 @@ class Hold(Struct, frozen=True, eq=False):
 
     fence: int
     session: ClientSession
-    core: Core
+    core: SessionAccess
     owner: Owner
     detail: Any = None
 

@@ -198,7 +198,7 @@ class LeaseHandle(Handle):
         """Validate a release, and return its timeout in seconds. An invalid call raises before the hold is
         gone.
         """
-        self._client._check_loop()
+        self._client._cores.check_loop()
         return parse_timeout(timeout) or None
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:

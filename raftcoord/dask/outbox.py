@@ -81,7 +81,8 @@ class Outbox:
                 f"the publish buffer of {self._topic!r} is full ({OUTBOX_MESSAGES_MAX} messages); "
                 "call flush() first"
             )
-        fences = fencing.for_buffered_write(self._topic.client._core, self._flush) if fencing.in_force else ()
+        cores = self._topic.client._cores
+        fences = fencing.for_buffered_write(cores.current(), self._flush) if fencing.in_force else ()
         for fence in fences:
             fence.check()
         with self._lock:

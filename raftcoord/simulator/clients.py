@@ -151,7 +151,9 @@ class ClientHost:
         # a client with a token authenticates with it
         if self._secret is not None and not self.plan.has_token:
             client._token = TokenSource.of_secret(self._secret)
-        core = await client._open()
+        await client._open()
+        core = client._cores.own
+        assert core is not None
         self._rejected_as_busy = {}
         watch_dispatcher(core.dispatcher, self._oracle, self._scheduler.check, self._rejected_as_busy)
         _watch_followers(core.follower_reads, self._oracle, self._scheduler.check)
@@ -166,8 +168,8 @@ class ClientHost:
         await self._wait_until_at_rest(core, objects.holds())
         await client.close()
         for other in clients_in_use():
-            if other._core is not None:
-                await self._wait_until_at_rest(other._core, set())
+            if other._cores.own is not None:
+                await self._wait_until_at_rest(other._cores.own, set())
             await other.close()
         if leftovers := process.pending_work():
             self.fail(Violation("at rest", f"{self.name} closed its client but leaked {leftovers}"))
@@ -230,7 +232,7 @@ class ClientHost:
     @property
     def _core(self) -> Core | None:
         """The core of the running client, or None if it has none yet."""
-        return None if self._client is None else self._client._core
+        return None if self._client is None else self._client._cores.own
 
     def believed_grants(self) -> Iterator[BelievedGrant]:
         """Yield every grant that the client currently believes it holds."""

@@ -223,8 +223,8 @@ def clients_in_use() -> list[aio_client.AsyncClientBase]:
 
 def holders_of(client: aio_client.AsyncClientBase) -> list[Owner]:
     """Return the threads and tasks that hold a lock, lease or claim through `client`. Thread-safe."""
-    holds = client.core._on_lost.copy() if client._is_in_use else {}
-    return [owner for _, owner in holds.values() if owner is not None]
+    core = client._cores.own
+    return core.holders() if core is not None and client._is_in_use else []
 
 
 def _close_all() -> None:

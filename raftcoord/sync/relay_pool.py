@@ -98,7 +98,9 @@ class RelayPool:
             self._idle.pop()
         client = self._idle.pop()[0] if self._idle else self._new_client()
         await client._open()
-        self.relays[loop] = RelayedCore(client, loop, self._owner._notify_listeners)
+        core = client._cores.own
+        assert core is not None
+        self.relays[loop] = RelayedCore(client, core, loop, self._owner._notify_listeners)
         self._schedule_sweep()
 
     def _new_client(self) -> AsyncClientBase:

@@ -72,7 +72,7 @@ def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.delenv(name, raising=False)
     # Each namespace has its own client for asyncio objects, whose sockets would stay open until pytest exits.
     shared: Any = client_for_address(raftcoord_client.address, raftcoord_client.namespace)
-    shared._loops.always_borrows = True
+    shared._cores.always_borrows = True
     yield raftcoord_client
     raftcoord_client.run(shared.close())
 

@@ -129,7 +129,7 @@ class Backlog:
         if self._is_full():
             return False
         if fencing.in_force:
-            write.fences = fencing.for_buffered_write(self._client._core, self.flush)
+            write.fences = fencing.for_buffered_write(self._client._cores.current(), self.flush)
         write.size_bytes = len(_encode(write.operation))
         write.until_bytes = self._added_bytes = self._added_bytes + write.size_bytes
         self._writes.append(write)

@@ -82,15 +82,14 @@ class Election(Lock):
             if granted is None:
                 return False
             hold = new_hold(self._client, granted[0])
-            dispatcher = hold.core.dispatcher
-            ended = dispatcher.sessions_ended
+            should_retry = hold.core.retry_check(request)
             try:
                 await self._announce(hold)
                 break
             except SessionLost:
                 # The caller has not been told that it won, so it has lost nothing. Campaign again, as a lock
                 # does when its session ends just before the grant.
-                if not dispatcher.should_retry(request, ended):
+                if not should_retry():
                     raise
             try:
                 timeout = deadline.left_s()

@@ -49,7 +49,7 @@ async def _wait_for_many(caller: Caller, step: Step, value: str) -> None:
 
 async def _send_malformed(caller: Caller, step: Step, value: str) -> None:
     """Send a malformed request on the client's connection."""
-    core = caller.objects.client._core
+    core = caller.objects.client._cores.own
     connection = None if core is None else core.dispatcher.connection
     if connection is not None:
         connection.send(encode_frame(MALFORMED_REQUESTS[step.count % len(MALFORMED_REQUESTS)]))

@@ -13,13 +13,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcoord import aio
+from raftcoord.client.current.cores import Cores
 from raftcoord.client.token_source import TokenSource
-from raftcoord.objects.client.sync_shared_client import PooledLoops
+from raftcoord.objects.client.sync_shared_client import PooledCores
 from raftcoord.testing.world.programs import current_program
 
 # The client attributes that hold per-process state, with factories for their initial values.
 _PER_PROCESS_ATTRIBUTES: Final[dict[str, Callable[[Any], object]]] = {
-    "_own_core": lambda program: None,
     "_closed": lambda program: False,
     "_runtime": lambda program: program.runtime,
 }
@@ -47,7 +47,8 @@ def share_clients() -> None:
     setattr(TokenSource, "find", lambda source: None)  # noqa: B010  # simulated replicas have no tokens
     for name, initial in _PER_PROCESS_ATTRIBUTES.items():
         setattr(aio.Client, name, _per_process_property(name, initial))
-    setattr(PooledLoops, "_pools", _per_process_property("_pools", lambda program: {}))  # noqa: B010
+    setattr(Cores, "own", _per_process_property("own", lambda program: None))  # noqa: B010
+    setattr(PooledCores, "_pools", _per_process_property("_pools", lambda program: {}))  # noqa: B010
 
 
 def open_clients(program: Any) -> list[aio.Client]:
