@@ -20,12 +20,12 @@ from raftcoord.client.background import BACKOFF_INITIAL_S, BACKOFF_MAX_S
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.dispatcher import Send, store_full_handler
 from raftcoord.objects.store.operations import ReserveWrite, UseReserve
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import TOO_NEW, Code
 from raftcoord.protocol.operation import Operation, name_of, without_waiting
 
 logger = get_logger(__name__)
 
-_NO_RESERVE: Final = frozenset({Code.STORE_FULL, Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION})
+_NO_RESERVE: Final = TOO_NEW | {Code.STORE_FULL}
 
 
 @contextlib.contextmanager

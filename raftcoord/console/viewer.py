@@ -47,7 +47,7 @@ from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.objects.variable.operations import Ttl
-from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for
+from raftcoord.protocol.errors import TOO_NEW, CallTimeout, Indeterminate, NotConnected, exception_for
 from raftcoord.protocol.permissions import WILDCARD, Permissions
 from raftcoord.protocol.usage import UsageReport
 from raftcoord.protocol.values import Name, unpack_value
@@ -56,7 +56,6 @@ READ_TIMEOUT_S: Final = 3.0
 _FIRST_READ_TIMEOUT_S: Final = 6.0  # longer, because the client gives up on a silent replica only after 4 s
 _RIGHTS_TTL_S: Final = 5.0  # cache lifetime; the replicas still authorize every read
 _LEADER_TIMEOUT_S: Final = 1.0  # before falling back to a stale read
-_TOO_OLD: Final = (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
 ROWS_MAX: Final = 1000
 SCHEDULES_MAX: Final = 100  # each schedule takes a separate read
 # The kinds that clients wait for.
@@ -126,7 +125,7 @@ class Viewer:
         """List the oldest sessions that the token may see. Returns [] before cluster version 5."""
         deadline = self._deadline("the sessions")
         code, payload = await request_any_replica(self.client, deadline, "sessions")
-        if code in _TOO_OLD:
+        if code in TOO_NEW:
             return []
         if code:
             raise exception_for(code, f"cannot list the sessions: {payload}")
@@ -235,10 +234,10 @@ class Viewer:
         for variant in (*newer, Items):
             operation = variant(queue, items_max, after, delayed)
             code, payload, age_s = await stale_read(self.client, operation, deadline)
-            if not (is_old := code in _TOO_OLD):
+            if not (is_too_new := code in TOO_NEW):
                 break
         if code:
-            raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
+            raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_too_new else payload}")
         return decode_page(payload, unpack_value), age_s
 
     async def claims(
@@ -248,7 +247,7 @@ class Viewer:
         operation = Claims(queue, count_max, after)
         code, payload, _ = await stale_read(self.client, operation, self._deadline("the queue's claims"))
         if code:
-            reason = "this needs cluster version 6; run `raftcoord upgrade`" if code in _TOO_OLD else payload
+            reason = "this needs cluster version 6; run `raftcoord upgrade`" if code in TOO_NEW else payload
             raise exception_for(code, f"cannot list the claims: {reason}")
         cursor, listed = payload
         return decode_claims(listed, unpack_value), cursor
@@ -258,7 +257,7 @@ class Viewer:
         if self.client._is_unsupported(Summarize):
             return None
         code, payload, _ = await stale_read(self.client, Summarize(queue), self._deadline("a queue"))
-        if code in _TOO_OLD:
+        if code in TOO_NEW:
             return None
         if code:
             raise exception_for(code, f"cannot read the queue: {payload}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import builtins
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftcoord.protocol.public import public
 from raftcoord.protocol.sanitize import sanitize_error
@@ -57,6 +57,10 @@ class Code(IntEnum):
     STORE_FULL = 47  # the store is over quota, and the operation would add to it
     UPGRADE_NEEDED = 48  # the cluster version is too low for the operation; payload: what to do
     DENIED = 49  # permission denied; payload: the missing permission and the command that grants it
+
+
+# The request is too new for the replica's release or for the cluster version. An older variant may work.
+TOO_NEW: Final = frozenset({Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED})
 
 
 @public("raftcoord")

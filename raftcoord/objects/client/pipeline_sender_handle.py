@@ -41,7 +41,7 @@ from raftcoord.objects.store.operations import (
 )
 from raftcoord.objects.topic.operations import Publish, PublishPartial, for_version
 from raftcoord.objects.variable.operations import Set
-from raftcoord.protocol.errors import Code, OutcomeUnknown
+from raftcoord.protocol.errors import TOO_NEW, Code, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.versions import COMMIT_IN_ORDER_SINCE, CUMULATIVE_PUT_CHECK_SINCE
 
@@ -223,8 +223,10 @@ class Backlog:
         # After STALE the outcome is unknown, so a resend could apply it twice.
         if not is_alone and code != Code.STALE:
             return False
-        if code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION) and (
-            type(operation) is PublishPartial and self._client._is_unsupported(PublishPartial)
+        if (
+            code in TOO_NEW
+            and type(operation) is PublishPartial
+            and self._client._is_unsupported(PublishPartial)
         ):
             return False  # connecting has revealed the cluster version
         if code == Code.CONFLICT and (amended := first.handle._amend(operation, payload)) is not None:

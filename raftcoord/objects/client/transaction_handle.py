@@ -52,7 +52,7 @@ from raftcoord.objects.topic.operations import for_version
 from raftcoord.objects.variable import operations as variable_operations
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, checked_number, parse_ttl_ms
 from raftcoord.protocol.arithmetic import add_blobs
-from raftcoord.protocol.errors import Code, Conflict, SessionLost, UnsupportedVersion, exception_for
+from raftcoord.protocol.errors import TOO_NEW, Code, Conflict, SessionLost, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.versions import SIGNED_ADD_SINCE
@@ -378,8 +378,7 @@ class Transaction:
             commit = commit_type(changes, CommitInOrder if has_duplicate_targets(changes) else Commit)
             timeout_s = self._deadline.left_s() or None
             response = await self._client.request(commit(conditions, changes), timeout_s, session=session)
-            is_too_new = response[0] in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
-            if not is_too_new or version == self._client.cluster_version:
+            if response[0] not in TOO_NEW or version == self._client.cluster_version:
                 return response
 
     async def validate_reads(self) -> bool:

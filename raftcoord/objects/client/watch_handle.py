@@ -28,6 +28,7 @@ from raftcoord.objects.client.names_handle import NameListing, checked_prefix, s
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.protocol.errors import (
+    TOO_NEW,
     CallTimeout,
     Code,
     NoAnswer,
@@ -182,7 +183,7 @@ class Watch:
     def _check(self, code: int, payload: Any) -> None:
         """Raise the exception for an error response."""
         if code and code != Code.EMPTY:
-            is_legacy = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
+            is_legacy = code in TOO_NEW
             reason = "watching requires cluster version 2; run `raftcoord upgrade`" if is_legacy else payload
             raise exception_for(code, f"cannot watch prefix {self._prefix!r}: {reason}")
 

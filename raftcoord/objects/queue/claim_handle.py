@@ -45,13 +45,13 @@ from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map, as_timed_options
 from raftcoord.objects.queue.options_handle import DeclaredOptions
 from raftcoord.protocol.errors import (
+    TOO_NEW,
     CallTimeout,
     Code,
     LockLost,
     QueueClosed,
     RaftcoordError,
     SessionLost,
-    UnsupportedVersion,
 )
 from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
@@ -79,20 +79,6 @@ class Source(NamedTuple):
     unpack: Callable[[bytes], Any]
 
 
-async def call_newest(
-    handle: Handle, variants: Sequence[type[Operation[ResultT]]], arguments: tuple[Any, ...], timeout: Timeout
-) -> ResultT:
-    """Call the first variant of an operation that the cluster supports. Its version may still be unknown."""
-    deadline = handle._deadline(timeout)
-    for variant in variants[:-1]:
-        if not handle._client._is_unsupported(variant):
-            try:
-                return await handle._call(variant(*arguments), deadline)
-            except UnsupportedVersion:
-                pass
-    return await handle._call(variants[-1](*arguments), deadline)
-
-
 async def request_claims(
     handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout
 ) -> list[Claimed]:
@@ -105,7 +91,7 @@ async def request_claims(
     elif any(declared):
         options = list(map(as_timed_options, declared))
     keys = [source.key for source in sources]
-    result = await call_newest(handle, variants, (keys, count, options), timeout)
+    result = await handle._call_newest(variants, (keys, count, options), timeout)
     for source in sources if options else ():
         source.options.__exit__(None)
     return result
@@ -392,7 +378,7 @@ class Claim(LeaseHandle, Generic[T]):
             self._bind_sources((self._sources[claimed[0]],))
             return claimed[1:]
         with declared as options:
-            return await call_newest(self, CLAIM_ONE, (self._key, options), self._timeout)
+            return await self._call_newest(CLAIM_ONE, (self._key, options), self._timeout)
 
     def _forget_item(self) -> None:
         self._item = self._hold = None
@@ -419,7 +405,7 @@ class Claim(LeaseHandle, Generic[T]):
                 f"a claim of {self._what} timed out or was taken back, so its delivery counts as failed; "
                 "catch LockLost to keep the worker running, and extend a long job's claim before its limit"
             )
-        if code not in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):  # `call_newest` tries an older variant
+        if code not in TOO_NEW:  # `_call_newest` tries an older variant
             self.last_error_code = code
         check_options_conflict(self._sources, code, payload)
         super()._raise_for_code(code, payload)

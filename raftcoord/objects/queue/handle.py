@@ -24,7 +24,6 @@ from raftcoord.objects.queue.claim_handle import (
     ClaimLoop,
     Source,
     amend_options,
-    call_newest,
     claim_many,
 )
 from raftcoord.objects.queue.listed_handle import (
@@ -539,7 +538,7 @@ class Queue(TypedHandle[T]):
         """Fetch the page after the cursor `place`, or the first page if it is None."""
         arguments = self._key, items_max, place, bool(delayed)
         try:
-            result = await call_newest(self, (ItemsPlaced, ItemsExplained, Items), arguments, timeout)
+            result = await self._call_newest((ItemsPlaced, ItemsExplained, Items), arguments, timeout)
         except UnsupportedVersion:
             raise UnsupportedVersion(f"{self._what} {LISTING_UNSUPPORTED}") from None
         return decode_page(result, self._unpack_now)

@@ -39,7 +39,7 @@ from raftcoord.objects.topic.operations import (
     for_version,
 )
 from raftcoord.objects.variable.handle import NOT_GIVEN
-from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, Rejected, SessionLost
+from raftcoord.protocol.errors import TOO_NEW, CallTimeout, Code, RaftcoordError, Rejected, SessionLost
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -142,7 +142,7 @@ class Pub(TypedHandle[T]):
             return range(*await self._call(for_version(operation, version), timeout))
         deadline = self._deadline(timeout)
         code, payload = await self._client.request(operation, deadline.left_s() or None)
-        if code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):  # connecting has revealed the version
+        if code in TOO_NEW:  # connecting has revealed the version
             payload = await self._call(for_version(operation, self._client.cluster_version), deadline)
         elif code:
             self._raise_for_code(code, payload)
