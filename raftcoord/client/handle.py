@@ -196,11 +196,16 @@ class Handle:
                 ) from None
             raise
 
-    async def _call(self, operation: Operation[ResultT], timeout: Timeout | Deadline) -> ResultT:
+    async def _call(
+        self, operation: Operation[ResultT], timeout: Timeout | Deadline, if_empty: ResultT | None = None
+    ) -> ResultT:
         """Execute an operation and return its result, or raise the exception for its error code.
 
         An operation that can wait does so indefinitely if `timeout` is None, and not at all if it is 0. For
         other operations, both values mean the client's default timeout.
+
+        Args:
+            if_empty: the result to return for EMPTY. With None, that code raises like any other.
         """
         timeout_s: float | None
         if timeout is None:
@@ -212,7 +217,9 @@ class Handle:
         code, payload = await self._client.request(operation, timeout_s)
         if code:
             if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
-                return await self._call(amended, timeout)
+                return await self._call(amended, timeout, if_empty=if_empty)
+            if code == Code.EMPTY and if_empty is not None:
+                return if_empty
             if code == Code.CANCELLED and code not in self.ERRORS:
                 payload = self._timeout_error(
                     self.TIMEOUT_MESSAGES.get(type(operation), "was not ready"), timeout

@@ -15,7 +15,7 @@ import contextlib
 import sys
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
-from typing import Any, ClassVar, Final, Generic, NamedTuple, NoReturn
+from typing import Any, ClassVar, Final, Generic, NamedTuple, NoReturn, Protocol
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import AsyncClientBase
@@ -112,10 +112,16 @@ def check_options_conflict(sources: Sequence[Source], code: int, payload: Any) -
         source.options.check_conflict(describe_queues((source,)), code, payload)
 
 
+class _HasSources(Protocol):
+    @property
+    def _sources(self) -> Sequence[Source]: ...
+
+
 def amend_options(
-    sources: Sequence[Source], operation: Operation[ResultT], conflict: Any
+    self: _HasSources, operation: Operation[ResultT], conflict: Any
 ) -> Operation[ResultT] | None:
-    """Implement `Handle._amend` for a handle of these queues."""
+    """The `Handle._amend` of queues, claims and groups."""
+    sources = self._sources
     source = sources[conflict[2] if len(sources) > 1 else 0]
     return source.options.amend(describe_queues((source,)), operation, conflict)
 
@@ -396,8 +402,7 @@ class Claim(LeaseHandle, Generic[T]):
         else:
             await self._loop.start_ack(self)
 
-    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
-        return amend_options(self._sources, operation, conflict)
+    _amend = amend_options
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         if code == Code.NOT_HOLDER and payload == REVOKED:

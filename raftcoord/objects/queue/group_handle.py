@@ -21,7 +21,6 @@ from raftcoord.objects.queue.claim_handle import (
 )
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
-from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
@@ -82,8 +81,7 @@ class QueueGroup(Handle, Generic[T]):
     def _what(self) -> str:
         return describe_queues(self._sources)
 
-    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
-        return amend_options(self._sources, operation, conflict)
+    _amend = amend_options
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         check_options_conflict(self._sources, code, payload)

@@ -77,12 +77,11 @@ from raftcoord.objects.queue.options_handle import (
 from raftcoord.objects.queue.requeue_handle import Requeueing
 from raftcoord.protocol.errors import (
     CallTimeout,
-    Code,
     RaftcoordError,
     UnsupportedVersion,
     ValueTooLarge,
 )
-from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX, Operation, ResultT
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_name
 
@@ -177,8 +176,7 @@ class Queue(TypedHandle[T]):
         maxsize: int | None = self._arguments["maxsize"]
         return maxsize
 
-    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
-        return amend_options(self._sources, operation, conflict)
+    _amend = amend_options
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         self._declared_options.check_conflict(self._what, code, payload)
@@ -358,15 +356,10 @@ class Queue(TypedHandle[T]):
             queue.Empty: no item is available.
         """
         with self._declared_options as options:
-            operation = get_operation(self._key, 1, options, wait=False)
-            code, payload = await self._client.request(operation, None)
-            if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
-                code, payload = await self._client.request(amended, None)
-            if code and code != Code.EMPTY:
-                self._raise_for_code(code, payload)
-        if code:
+            blobs = await self._call(get_operation(self._key, 1, options, wait=False), None, if_empty=[])
+        if not blobs:
             raise Empty
-        return unpack_item(self._unpack, payload[0])
+        return unpack_item(self._unpack, blobs[0])
 
     async def join(self, timeout: Timeout = None) -> None:
         """Wait until the queue is empty and every claim has been acknowledged.
@@ -421,7 +414,7 @@ class Queue(TypedHandle[T]):
             on_lost: called without arguments if the claim is lost; it must not block.
 
         Raises, when the claim is acquired:
-            CallTimeout: the queue stayed empty.
+            CallTimeout: the queue stayed empty or paused.
             QueueClosed: the queue was closed while the call was waiting.
         """
         return Claim(self._client, self._sources, timeout, on_lost)
@@ -444,7 +437,7 @@ class Queue(TypedHandle[T]):
             on_lost: called without arguments for each claim that is lost; it must not block.
 
         Raises:
-            CallTimeout: the queue stayed empty.
+            CallTimeout: the queue stayed empty or paused.
             QueueClosed: the queue was closed while the call was waiting.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """

@@ -59,8 +59,8 @@ class QueueItem(Generic[T]):
         self.headers: dict[str, str] = {} if listed.headers is None else unpack_value(listed.headers)
         self.key: Name | None = None if listed.key is None else unpack_value(listed.key)
         self.deliveries = listed.deliveries
-        self.due_in_s = None if listed.due_in_ms is None else listed.due_in_ms / 1000
-        self.expires_in_s = None if listed.expires_in_ms is None else listed.expires_in_ms / 1000
+        self.due_in_s = _seconds(listed.due_in_ms)
+        self.expires_in_s = _seconds(listed.expires_in_ms)
         self.last_failure = decode_failure(failure)
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:

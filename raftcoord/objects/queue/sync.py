@@ -414,7 +414,7 @@ class Queue(SyncQueue, Generic[T]):
             on_lost: called without arguments if the claim is lost; it has its own thread.
 
         Raises, when the claim is acquired:
-            CallTimeout: the queue stayed empty.
+            CallTimeout: the queue stayed empty or paused.
             QueueClosed: the queue was closed while the call was waiting.
         """
         with on_behalf_of_this_thread():
@@ -439,7 +439,7 @@ class Queue(SyncQueue, Generic[T]):
             on_lost: called without arguments for each claim that is lost; it has its own thread.
 
         Raises:
-            CallTimeout: the queue stayed empty.
+            CallTimeout: the queue stayed empty or paused.
             QueueClosed: the queue was closed while the call was waiting.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
