@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
@@ -20,12 +21,13 @@ from distributed import Client, get_client, get_worker
 from raftcoord.client.call_owner import current_owner, on_behalf_of, on_behalf_of_this_thread, owned_by_caller
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
+from raftcoord.client.session.pending_grants import GrantCheck, Receipt, accepted_by, set_receipt
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.sync.loop_thread import call as call
-from raftcoord.sync.loop_thread import submit
+from raftcoord.sync.loop_thread import loop_thread, submit
 
 _T = TypeVar("_T")
+_R = TypeVar("_R")
 
 
 def current_worker() -> Any:
@@ -114,34 +116,26 @@ async def call_granting(
 
 
 @owned_by_caller
-async def call_undoable(
-    function: Callable[[], Coroutine[Any, Any, _T]], undo: Callable[[], Coroutine[Any, Any, Any]]
-) -> _T:
-    """Run `function` on the loop thread and await its result.
-
-    Args:
-        undo: runs on the loop thread if the caller was cancelled but `function` still returned a true value.
-    """
-    tasks: list[asyncio.Task[Any]] = []
+async def call_undoable(function: Callable[[], Coroutine[Any, Any, _T]], finish: Callable[[_T], _R]) -> _R:
+    """Like `call`, for a task: undo the grants of `function` unless the task resumes with its result."""
+    receipt, loop = Receipt(), loop_thread().loop
 
     async def run() -> _T:
-        task = asyncio.current_task()
-        assert task is not None
-        tasks.append(task)
-        return await function()
+        set_receipt(receipt)
+        try:
+            return await function()
+        finally:
+            receipt.settle()  # the grant may arrive after the caller was cancelled
 
-    async def undo_if_granted() -> None:
-        if not tasks:
-            return
-        await asyncio.wait(tasks)
-        if not tasks[0].cancelled() and tasks[0].exception() is None and tasks[0].result():
-            await undo()
-
+    is_accepted = False
     try:
-        return await asyncio.wrap_future(start(run()))
-    except asyncio.CancelledError:
-        start(undo_if_granted())
-        raise
+        result = finish(await asyncio.wrap_future(start(run())))
+        is_accepted = True
+        return result
+    finally:
+        receipt.is_accepted = is_accepted
+        with contextlib.suppress(RuntimeError):  # the loop thread has ended, and so has the session
+            loop.call_soon_threadsafe(receipt.settle)
 
 
 async def retry_on_session_loss(function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:

@@ -136,11 +136,7 @@ class DaskLease(DaskHandle[_H]):
     @owned_by_caller
     async def _acquire_async(self, attempt: _Attempt, timeout_s: float | None) -> bool:
         try:
-            return bool(
-                await bridge.call_undoable(
-                    lambda: bridge.retry_on_session_loss(attempt), self._release_on_loop
-                )
-            )
+            return await bridge.call_undoable(lambda: bridge.retry_on_session_loss(attempt), bool)
         except (CallTimeout, NotConnected):
             if not timeout_s:
                 raise
@@ -187,8 +183,7 @@ class DaskLease(DaskHandle[_H]):
         bridge.call(self._holding_object.__aexit__(*error))
 
     async def __aenter__(self: _B) -> _B:
-        acquire = self._with_fence(current_owner(), self._object.acquire)
-        await bridge.call_undoable(lambda: bridge.retry_on_session_loss(acquire), self._release_on_loop)
+        await self._acquire_async(self._with_fence(current_owner(), self._object.acquire), None)
         return self
 
     @owned_by_block_opener

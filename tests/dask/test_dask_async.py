@@ -149,6 +149,35 @@ def test_cancelled_dask_lock_acquire_leaves_lock_free(
     in_async_client(dask_cluster, body)
 
 
+@pytest.mark.parametrize("fenced", [False, True])
+@pytest.mark.parametrize("method", ["acquire", "__aenter__"])
+def test_dask_lease_is_undone_if_task_is_cancelled_after_the_grant(
+    raftcoord_cluster: LocalCluster, name: str, method: str, fenced: bool
+) -> None:
+    seats = Semaphore(1, name, address=raftcoord_cluster.address, fenced=fenced)
+
+    async def wait_for_grant() -> None:
+        async with asyncio.timeout(60):
+            while not any(seats._object._holdings):
+                await seats._object.get_value()
+
+    async def body() -> None:
+        task = asyncio.current_task()
+
+        def cancel_after_grant() -> None:
+            bridge.call(wait_for_grant())  # blocks this loop, so the task cannot resume first
+            task.cancel()
+
+        asyncio.get_running_loop().call_soon(cancel_after_grant)
+        with pytest.raises(asyncio.CancelledError):
+            await getattr(seats, method)()
+        assert await seats.acquire(timeout=60), "the cancelled call holds the lease"
+        assert await seats.release()
+        assert not any(seats._object._holdings)
+
+    asyncio.run(body())
+
+
 def test_dask_lease_belongs_to_asyncio_task_that_requested_it(dask_cluster: DaskCluster, name: str) -> None:
     async def body(client: Client) -> None:
         lock, seats, both_have_one = Lock(name), Semaphore(2, name), asyncio.Barrier(2)

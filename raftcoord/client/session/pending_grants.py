@@ -8,11 +8,12 @@ and the grant may be lost. So `accept` also receives a thread-safe function that
 still valid.
 
 A thread that waits for a call can be interrupted at any moment. It accepts the result of the whole call in
-one step. Until then, a `Receipt` lists the grants that the call has acquired.
+one step. Until then, a `Receipt` lists the grants that the call has acquired. A task on another event loop
+uses a receipt in the same way if it does not need to inspect the grant first.
 
 Invariants:
   1. If `accept` raises or is cancelled, the grant is undone, as if the call had been cancelled.
-  2. The entries of a receipt are undone in reverse order, unless the thread accepts the result.
+  2. The entries of a receipt are undone in reverse order, unless the caller accepts the result.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ def current_acceptor() -> Accept | None:
 
 
 class Receipt(Struct, eq=False):
-    """The grants that a synchronous call has acquired, pending the calling thread's decision.
+    """The grants that a call on the loop thread has acquired, pending its caller's decision.
 
     Attributes:
-        is_accepted: whether the thread has received the result; None until it has decided. The thread only
+        is_accepted: whether the caller has received the result; None until it has decided. A thread only
             sets this field, because Python never interrupts an assignment. The event loop does the rest in
             `settle`.
         lends: whether the result has items that are requeued unless they are confirmed.
