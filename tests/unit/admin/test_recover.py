@@ -21,10 +21,11 @@ from raftcoord.members.membership_log import encode_membership_entry
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.runtime import ReadOnlyDisk, Runtime
-from raftcoord.storage.data_directory import DataDirectory
+from raftcoord.storage.data_directory import DataDirectory, read_owner
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND, NO_OP
+from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from tests.support.machine_harness import by_leader, entry, snapshot
 
@@ -270,3 +271,117 @@ def test_recover_joins_logs_even_if_a_majority_looks_intact(tmp_path: Path) -> N
     log.write_bytes(data)
     with compare_data_directories(list(paths.values())) as comparison:
         assert comparison.most_up_to_date.last == (1, 4)
+
+
+def append_batches(path: str, first: int, commands: list[bytes]) -> Path:
+    """Append entries of term 1, each in its own batch, and return the segment file."""
+    journal = open_journal(f"{path}/journal")
+    for index, command in enumerate(commands, first):
+        journal.add(command, index, 1)
+        journal.sync()
+    SyncedMark(Runtime().disk, path).write(journal.synced)
+    journal.close()
+    return min(Path(path, "journal").iterdir())
+
+
+def corrupt(file: Path, value: bytes) -> None:
+    file.write_bytes(file.read_bytes().replace(value, value.upper()))
+
+
+def lose_tail(path: str, first: int, count: int) -> None:
+    """Append entries that only the synced mark tells of afterwards."""
+    segment = append_batches(path, first, [])
+    before = segment.read_bytes()
+    append_batches(path, first, [COMMAND + b"lost"] * count)
+    segment.write_bytes(before)
+
+
+def start_empty(path: str, name: str) -> DataDirectory:
+    """Start a replica on an empty directory, and stop it before it has found a cluster."""
+    runtime = Runtime()
+    directory = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name=name)
+    open_journal(directory.journal_directory).close()
+    return directory
+
+
+@pytest.mark.parametrize(
+    ("shared", "last"), [(COMMAND + b"shared", 4), (NO_OP, 2)], ids=["same command", "same no-op"]
+)
+def test_recover_joins_directory_without_identity_only_if_it_shares_command(
+    tmp_path: Path, shared: bytes, last: int
+) -> None:
+    """Any cluster can have a no-op at the same term and index, so its entries would otherwise be mixed in."""
+    paths = make_cluster(tmp_path, {"r1": [], "r2": []})
+    first = COMMAND + b"first"
+    append_batches(paths["r1"], 1, [first, shared])
+    corrupt(append_batches(paths["r2"], 1, [first, shared, COMMAND + b"3", COMMAND + b"4"]), b"first")
+    Path(paths["r2"], "identity").unlink()
+    with compare_data_directories(list(paths.values())) as comparison:
+        assert comparison.most_up_to_date.last == (1, last)
+
+
+def test_recover_warns_of_lost_tail_while_another_directory_may_have_it(tmp_path: Path) -> None:
+    paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1]})
+    with compare_data_directories([paths["r1"]]) as comparison:
+        assert comparison.avoidable_loss == "", "the log is intact"
+    lose_tail(paths["r1"], 3, 3)
+    with compare_data_directories([paths["r1"]]) as comparison:
+        assert comparison.avoidable_loss == (
+            "Entries are missing: the log had reached entry 5 of term 1, but is readable only up to entry 2 "
+            "of term 1. The data directory of r2 may have more."
+        )
+    with compare_data_directories(list(paths.values())) as comparison:
+        assert comparison.avoidable_loss == "", "no other directory exists"
+
+
+@pytest.mark.parametrize("has_met_peers", [False, True])
+def test_recover_warns_if_lost_tail_may_have_added_members(tmp_path: Path, has_met_peers: bool) -> None:
+    path = make_cluster(tmp_path, {"r1": [1, 1]})["r1"]
+    if has_met_peers:
+        runtime = Runtime()
+        directory = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")
+        directory.record_peers_met()
+        directory.close()
+    lose_tail(path, 3, 1)
+    with compare_data_directories([path]) as comparison:
+        assert comparison.avoidable_loss.endswith("of another replica may have more.") == has_met_peers
+        assert ("the damage hides which replicas were members" in comparison.verdict) == has_met_peers
+
+
+def test_recover_ignores_directory_of_replica_that_started_empty(tmp_path: Path) -> None:
+    """It has the name of a member, but none of that member's acknowledgments."""
+    paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1], "r3": [1]})
+    empty = str(tmp_path / "empty")
+    start_empty(empty, "r2").close()
+    with compare_data_directories([paths["r1"], empty]) as comparison:
+        assert (comparison.absent, comparison.has_all_acknowledged_writes) == (["r2", "r3"], False)
+    append_batches(empty, 1, [COMMAND + b"foreign"])
+    assert "belong to different clusters" in refusal(paths["r1"], empty)
+
+
+@pytest.mark.parametrize(
+    ("is_same_cluster", "entries", "is_archive_used"), [(True, 1, True), (True, 3, False), (False, 1, False)]
+)
+def test_recover_prefers_rejoin_archive_only_if_it_is_ahead_in_same_cluster(
+    tmp_path: Path, is_same_cluster: bool, entries: int, is_archive_used: bool
+) -> None:
+    path, runtime = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": []})["r1"], Runtime()
+    founders = dict(read_owner(runtime.disk, path).members)
+    mark_for_rejoin(runtime.disk, path, ["h:1"])
+    with contextlib.closing(start_empty(path, "r1")) as directory:
+        directory.record_members(founders if is_same_cluster else {"r9": "9" * 32})
+    append_batches(path, 1, [COMMAND + b"since the rejoin"] * entries)
+    with compare_data_directories([path]) as comparison:
+        assert comparison.replicas[0].path == (f"{path}/given_up" if is_archive_used else path)
+
+
+def test_recover_reports_no_missing_entries_if_corrupt_batch_held_only_vote(tmp_path: Path) -> None:
+    path = make_cluster(tmp_path, {"r1": [1, 1]})["r1"]
+    journal = open_journal(f"{path}/journal")
+    journal.set_hard_state(1, "candidate")
+    journal.sync()
+    journal.close()
+    corrupt(append_batches(path, 3, [COMMAND + b"3", COMMAND + b"4"]), b"candidate")
+    with compare_data_directories([path]) as comparison:
+        assert comparison.most_up_to_date.last == (1, 4)
+        assert not any("are missing" in defect for defect in comparison.replicas[0].defects)

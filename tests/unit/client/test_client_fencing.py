@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import pickle
+import sys
 from functools import partial
 
 import pytest
@@ -298,3 +299,21 @@ async def test_failed_and_nested_acquisitions_leave_no_fences_behind(server, kin
             if await lock.acquire(timeout=0):
                 await lock.release()
         assert count_fences() <= before + 10  # the contexts of pending timers keep a few
+
+
+def test_fence_that_never_came_into_force_is_freed_silently(monkeypatch):
+    errors = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    fencing.Fence("lock 'l'")
+    assert not errors
+
+
+async def test_hold_dropped_while_its_session_ends_leaves_no_fence(server, caplog):
+    """Another thread can release a hold after the client has listed the holds to report as lost."""
+    async with client_of(server) as client:
+        lock = aio.Lock("l")
+        client.core.call_when_lost("earlier", lambda _: lock._holdings.forget_all())
+        await lock.acquire()
+        await lose_session(client)
+        await aio.Variable("x").add()
+        assert "write_under_lost_lock" not in caplog.text

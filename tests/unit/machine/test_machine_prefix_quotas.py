@@ -200,7 +200,7 @@ def test_quotas_and_permissions_agree_on_the_prefix(name):
 
 def test_quotas_and_permissions_agree_for_every_encoding_of_a_first_part():
     integers = [sign * 2**bits for bits in (0, 5, 7, 8, 15, 16, 31, 32, 63) for sign in (1, -1)]
-    texts = [text.ljust(length) for text in ("a", "é/b", "/") for length in (0, 32, 256)]
+    texts = [text.ljust(length) for text in ("a", "é/b", "/") for length in (0, 31, 32, 255, 256)]
     blobs = [*map(str.encode, texts), b"\xff\\udcff\xc3", b"\xe2\x82/\xac", b"\xed\xb2\x80"]
     for part in (*integers, *texts, *blobs):
         deepest = reduce(lambda inner, _: (inner,), range(7), part)

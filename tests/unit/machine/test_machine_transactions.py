@@ -214,3 +214,16 @@ def test_transactional_read_returns_revision_range_or_conflict(harness: Harness)
     client.send(variable.Delete(b"w"))
     assert harness.ask(ReadTogether(b"v", [Is(b"w", second)])) == (Code.CONFLICT, None)
     assert harness.ask(ReadTogether(b"w", [Is(b"v", first)])) == (Code.OK, [second + 1, None, None])
+
+
+def test_transaction_counts_its_own_deduplication_keys_toward_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftcoord.objects.queue.queue.ONCE_KEYS_MAX", 2)
+    harness = Harness()
+    harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
+    client = harness.open()
+    puts = [queue.PutLabelled(b"q", [key], key=key, once_for_ms=70, wait=False) for key in (b"a", b"b", b"c")]
+    code, (index, _) = client.send(CommitInOrder([], puts))
+    assert (code, index) == (Code.LIMIT, 2)
+    assert client.send(CommitInOrder([], puts[1:])) == (Code.OK, [1, 2])

@@ -83,6 +83,15 @@ def test_time_limit_fails_only_the_overdue_delivery_and_refuses_late_writes(harn
     assert harness.machine.next_deadline_ms() is None
 
 
+def test_extend_gives_no_time_limit_to_claim_without_one(harness):
+    worker = harness.open()
+    worker.send(ops.Put(JOBS, [b"a"]))
+    fence = claim(worker)
+    assert worker.send(ops.Extend(JOBS, fence, 100)) == (Code.OK, None)
+    harness.let_pass(1000)
+    assert worker.send(ops.Ack(JOBS, fence)) == (Code.OK, None)
+
+
 def test_take_back_wakes_a_waiting_worker_and_is_told_from_a_closed_queue(harness):
     hung, other = harness.open(), harness.open()
     hung.send(ops.Put(JOBS, [b"a"]))
@@ -157,6 +166,19 @@ def test_operation_needs_the_version_of_its_newest_option(monkeypatch):
             assert operation.since == version_needed(operation) == version
 
 
+@pytest.mark.parametrize(
+    ("declared", "encoding"),
+    [
+        (OptionMap(1), Options),
+        (OptionMap(unused_ttl_ms=1), options.TimedOptions),
+        (OptionMap(time_limit_ms=1), OptionMap),
+    ],
+)
+def test_options_are_sent_in_the_oldest_encoding_that_holds_them(declared, encoding):
+    encoded = options.oldest_encoding(declared)
+    assert (type(encoded), options.as_map(encoded)) == (encoding, declared)
+
+
 def test_cancel_frees_the_deduplication_key_and_room_for_a_blocked_put(harness):
     client = harness.open()
     put = ops.PutLabelled(JOBS, [b"a"], Options(1), key=b"k", once_for_ms=9000)
@@ -226,6 +248,38 @@ def test_cancel_and_reschedule_change_exactly_the_listed_item(harness, seed, mon
         if rng.random() < 0.2:
             harness.restore()
             assert listed(harness) == after
+
+
+@pytest.mark.parametrize("cancelled", ["b", "bc", "bd"])
+def test_replica_that_loaded_gaps_from_a_snapshot_does_not_diverge(cancelled):
+    def states(is_restored):
+        harness = Harness()
+        harness.apply(by_leader(RaiseVersion(6, "0.6.0")))
+        client = harness.open()
+        for key in map(str.encode, "abcdefg"):
+            client.send(ops.Put(JOBS, [key], key=key))
+        for key in cancelled:
+            client.send(ops.CancelItem(JOBS, key.encode()))
+        if is_restored:
+            harness.restore()
+        while values(harness):
+            client.send(ops.Get(JOBS, 1))
+            yield snapshot(harness.machine), harness.machine.store_bytes
+
+    assert list(states(is_restored=True)) == list(states(is_restored=False))
+
+
+def test_undone_claim_of_several_queues_serves_the_older_wait_first(harness):
+    """The younger wait can take from its preferred queue only after the older wait has left it."""
+    worker, older, younger = harness.open(), harness.open(), harness.open()
+    worker.send(ops.Put(DEAD, [b"other"]))
+    worker.send(ops.Put(JOBS, [b"a", b"b"]))
+    worker.send(ops.ClaimMany([DEAD, JOBS], 3, []))
+    assert older.send(ops.ClaimMany([JOBS], 1, []))[0] == Code.WAITING
+    assert younger.send(ops.ClaimMany([JOBS, DEAD], 1, []))[0] == Code.WAITING
+    worker.send(Return(worker.sequence))
+    served = [(session, claimed[2]) for session, _, _, (claimed,) in harness.take_completed()]
+    assert served == [(older.session, b"a"), (younger.session, b"b")]
 
 
 def test_item_put_before_cluster_version_3_is_found_by_its_key():
@@ -300,3 +354,12 @@ def test_queue_is_stalled_while_its_consumers_acknowledge_nothing(harness):
     assert (found.is_stalled, found.unfinished_ms, found.oldest_claim_ms) == (False, 5000, 5001)
     _, (cursor, (listed_claim,)) = harness.ask(ops.Claims(JOBS, 1))
     assert (cursor, listed_claim[:5]) == (None, (hung, client.session, "c1", 5001, None))
+
+
+def test_new_claims_do_not_hide_a_stall(harness):
+    client = harness.open()
+    client.send(ops.Put(JOBS, [b"v"] * 3))
+    claim(client)
+    harness.let_pass(summary.STALLED_MS)
+    claim(client)
+    assert summarize(harness).is_stalled

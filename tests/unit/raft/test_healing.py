@@ -104,6 +104,40 @@ async def test_single_replica_starts_and_warns_after_losing_log_tail(
     assert "end_of_log_lost" in caplog.text
 
 
+async def lose_writes_after_snapshot(members: Cluster) -> int:
+    """Make the only replica lose every write since its snapshot, and return the last lost index."""
+    member = members["a"]
+    for _ in range(20):
+        await members.write(b"." * 10_000)
+    await member.engine.snapshot()
+    await let_pass(1)
+    segments = {path: data for path, data in member.disk.contents().items() if path.startswith(JOURNAL)}
+    for _ in range(5):
+        await members.write(b"lost")
+    await let_pass(1)
+    last_index = member.engine._journal.last_index
+    await member.kill()
+    member.disk.put(member.disk.contents() | segments)
+    return last_index
+
+
+async def test_single_replica_continues_from_snapshot_without_reusing_lost_indexes() -> None:
+    async with cluster("a", trailing_log_bytes=0) as members:
+        last_index = await lose_writes_after_snapshot(members)
+        await members["a"].start()
+        assert members["a"].values.applied == [*[b"." * 10_000] * 20, b"reset"]
+        assert read_data_directory(members["a"].disk, "/data").snapshot_index > last_index
+
+
+async def test_single_replica_refuses_to_start_after_losing_snapshot_and_log_tail() -> None:
+    async with cluster("a", trailing_log_bytes=0) as members:
+        await lose_writes_after_snapshot(members)
+        disk = members["a"].disk
+        disk.put({path: data for path, data in disk.contents().items() if not path.endswith(".snap")})
+        with pytest.raises(FatalError, match="which no snapshot covers"):
+            await members["a"].start()
+
+
 async def test_single_replica_refuses_to_start_after_losing_every_command() -> None:
     async with cluster("a") as members:
         await members.write(b"bootstrap")
