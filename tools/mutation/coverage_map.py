@@ -30,7 +30,7 @@ SEEDS: Final = "seeds"  # the pseudo test file that holds the seeds
 SEED: Final = "seed "
 DATA_SUFFIXES: Final = frozenset({".json", ".toml", ".txt"})  # of data files that tests read
 JUDGE_CPU_S_MAX: Final = 2.0  # per check, while recording; slower checks are dropped
-FILE_CPU_S_MAX: Final = 10.0  # per test file; the remaining checks are dropped
+FILE_CPU_S_MAX: Final = 10.0  # per test file; after that, each test function runs only its first case
 MODEL_CPU_S_MAX: Final = 30.0  # per seed or model test, in place of both limits above
 PROCESSES_S_MAX: Final = 20.0  # wall-clock limit for a check that starts processes
 
@@ -119,9 +119,12 @@ class CheckSuite:
         judges = []
         tracer.start()
         end_cpu_s = time.process_time() + FILE_CPU_S_MAX
+        tried: set[str] = set()
         for name in self._files[file]:
-            if time.process_time() > end_cpu_s and not self.is_model(name):
+            test_function = name.partition("[")[0]
+            if time.process_time() > end_cpu_s and test_function in tried and not self.is_model(name):
                 continue
+            tried.add(test_function)
             limit_cpu_s = MODEL_CPU_S_MAX if self.is_model(name) else JUDGE_CPU_S_MAX
             tracer.switch_context(name)
             os.environ[CONTEXT] = name

@@ -29,14 +29,16 @@ def never_called() -> int:
     return 1
 """
 TESTS = """
+import pytest
 from small_module import is_full, next_one
 
-def test_is_full_above_size_and_not_below():
-    assert is_full(2, 1)
-    assert not is_full(0, 1)
+@pytest.mark.parametrize("used", [0, 2])
+def test_is_full_above_size_and_not_below(used):
+    assert is_full(used, 1) == bool(used)
 
-def test_next_one_counts_negative_number_up_to_zero():
-    assert next_one(-3) == 0
+@pytest.mark.parametrize("number", [-3, -2])
+def test_next_one_counts_negative_number_up_to_zero(number):
+    assert next_one(number) == 0
 
 def test_that_fails_without_mutant():
     assert not is_full(1, 1)
@@ -100,7 +102,7 @@ def test_model_test_kills_mutants_although_time_budgets_are_spent(tmp_path: Path
     (tmp_path / "test_small.py").write_text(TESTS)
     (tmp_path / "equivalent.toml").write_text("")
     ended = mutate(tmp_path, "--function", "is_full", program=COMMAND.replace(MAIN, NO_BUDGET + MAIN))
-    assert "test_small.py: dropped 2 of 3" in ended.stdout, ended.stdout + ended.stderr
+    assert "test_small.py: dropped 2 of 5" in ended.stdout, ended.stdout + ended.stderr
     assert "\n1 survived" in ended.stdout, "only the boundary"
 
 
@@ -117,7 +119,7 @@ def test_mutation_tester_reports_survivors_and_leaves_source_unchanged(tmp_path:
     assert "return number - number" not in ended.stdout, "killed by a subprocess's wrong output"
     assert "while number <= 0" not in ended.stdout, "marked as equivalent"
     assert "- number += 1\n+ pass" not in ended.stdout, "killed by a timeout"
-    assert "test_small.py: dropped 1 of 3" in ended.stdout
+    assert "test_small.py: dropped 1 of 5" in ended.stdout
     assert "stale mark" in ended.stderr
     assert "- gone" in ended.stderr
     assert (tmp_path / "small_module.py").read_text() == MODULE
