@@ -20,7 +20,6 @@ WATCH_MS_DEFAULT: Final = 25_000
 LEASE_TTL_MS_MIN: Final = 1000
 PAGE_SIZE_MAX: Final = 1000
 NOT_READY: Final = frozenset({Code.HELD, Code.EMPTY, Code.FULL, Code.CANCELLED})  # with or without a wait
-TOO_NEW: Final = frozenset({Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED})  # for the release, or the cluster
 SAFE_INTEGER_MAX: Final = 2**53 - 1  # JavaScript rounds larger integers
 _NAME_LENGTH_MAX: Final = NAME_BYTES_MAX - 3  # in ASCII, after the MessagePack header
 _VALUE_FIELDS: Final = frozenset({"value", "expected_value", "headers", "request"})

@@ -10,7 +10,6 @@ from raftcoord.http_api import responses
 from raftcoord.http_api.errors import upgrade_needed
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.routes.base import (
-    TOO_NEW,
     Call,
     LeaseCall,
     Name,
@@ -24,6 +23,7 @@ from raftcoord.http_api.routes.queues import failure_response
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.listed_handle import format_item_id, parse_item_id
 from raftcoord.objects.queue.options import OptionMap
+from raftcoord.protocol.errors import TOO_NEW
 from raftcoord.protocol.operation import Duration, Operation
 from raftcoord.protocol.values import pack_name
 

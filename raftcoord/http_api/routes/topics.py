@@ -10,7 +10,6 @@ from raftcoord.http_api import responses
 from raftcoord.http_api.errors import from_status, upgrade_needed
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.routes.base import (
-    TOO_NEW,
     Call,
     Name,
     Namespace,
@@ -22,7 +21,7 @@ from raftcoord.http_api.routes.base import (
 )
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import TOO_NEW, Code
 from raftcoord.protocol.operation import Duration, Operation
 from raftcoord.protocol.values import pack_value
 

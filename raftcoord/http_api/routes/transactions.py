@@ -10,7 +10,6 @@ from raftcoord.http_api import responses
 from raftcoord.http_api.errors import ApiError, claim_ended, from_status, upgrade_needed
 from raftcoord.http_api.leases import Lease, LeaseKind, parse_lease
 from raftcoord.http_api.routes.base import (
-    TOO_NEW,
     Body,
     Expected,
     LeaseText,
@@ -30,6 +29,7 @@ from raftcoord.http_api.routes.variables import (
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
+from raftcoord.protocol.errors import TOO_NEW
 from raftcoord.protocol.operation import Operation
 
 
