@@ -74,7 +74,7 @@ class AsyncClientBase:
         if address is None:
             address = address_from_environment()
         self._name = check_client_name(name)
-        self._name_generation = forking.current_generation() if name is None else None
+        self._default_names = {forking.current_generation(): self._name} if name is None else None
         self._namespace = resolve_namespace(namespace)
         self._replicas = None if address is None else KnownReplicas(parse_addresses(address))
         self._ttl_s = parse_duration(session_ttl, what="session_ttl")
@@ -103,10 +103,11 @@ class AsyncClientBase:
 
     @property
     def name(self) -> str:
-        if self._name_generation not in (None, generation := forking.current_generation()):
-            self._name = default_name.generate()
-            self._name_generation = generation
-        return self._name
+        if (names := self._default_names) is None:
+            return self._name
+        generation = forking.current_generation()
+        # After a fork, several threads may generate a name at once. All must get the same one.
+        return names.get(generation) or names.setdefault(generation, default_name.generate())
 
     @property
     def namespace(self) -> str | None:

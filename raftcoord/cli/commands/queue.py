@@ -424,7 +424,7 @@ def items(
 
     Claimed items are listed only with --claimed, oldest claim first. Each has its fencing token (for
     `raftcoord queue take-back`), worker, age, time left and delivery count. A worker's default name is
-    program@host:pid.
+    program@host:pid-id.
     """
     if claimed and (dead_letters or delayed or ids):
         raise click.UsageError("--claimed cannot be combined with --dead-letters, --delayed or --ids")

@@ -195,7 +195,7 @@ def status(name: str, as_json: bool) -> None:
     """Show whether a queue is stalled or paused, and what to do.
 
     Prints the item counts, the oldest claims with their workers, and the commands to run next. A worker's
-    default name is program@host:pid.
+    default name is program@host:pid-id.
 
     A queue is stalled if workers hold claims, but have acknowledged nothing for a minute while items are
     ready, or for 15 minutes while none is. A longer --time-limit replaces these times.

@@ -37,7 +37,7 @@ class Client(base.AsyncClientBase):
             RAFTCOORD_ADDRESS, a private cluster already started by this process or a parent, and the cluster
             of `raftcoord up`. Failing those, the client starts a private three-replica cluster that ends with
             this process, so always configure an address in production.
-        name: a label shown for lock holders and in logs. The default is `program@host:pid`.
+        name: a label shown for lock holders and in logs. The default is `program@host:pid-id`.
         namespace: a prefix for all names. Clients in different namespaces share no objects. None reads
             RAFTCOORD_NAMESPACE; False uses no namespace.
         session_ttl: how long the session and its locks survive after the client's last message, from 500 ms

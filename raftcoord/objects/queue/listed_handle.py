@@ -137,7 +137,7 @@ class ClaimedItem(NamedTuple, Generic[T]):
 
     Attributes:
         fence: the claim's fencing token, which identifies it for `Queue.take_back`.
-        worker: the name of the worker's client, by default "program@host:pid".
+        worker: the name of the worker's client, by default "program@host:pid-id".
         session_id: the worker's session.
         age_s: seconds since the item was claimed, accurate to a second or 3 %; None if unknown.
         time_left_s: seconds until the claim times out; None without a `time_limit`.

@@ -56,3 +56,18 @@ def test_containers_with_the_same_host_name_and_pid_get_distinct_names(
 def test_default_name_is_one_path_segment(worker: str, shown: str) -> None:
     """Applications put it in object names and file names. A Dask worker's default name is its URL."""
     assert default_name.generate(worker).startswith(f"{shown}@")
+
+
+async def test_threads_that_renew_name_together_agree(monkeypatch: pytest.MonkeyPatch) -> None:
+    client, generate, others = aio.Client("127.0.0.1:1", set_as_default=False), default_name.generate, []
+
+    def generate_while_another_thread_does() -> str:
+        child.setattr(default_name, "generate", generate)
+        others.append(client.name)
+        return generate()
+
+    with monkeypatch.context() as child:
+        child.setattr(forking, "current_generation", lambda: -1)
+        child.setattr(default_name, "generate", generate_while_another_thread_does)
+        assert [client.name] == others
+    await client.close()
