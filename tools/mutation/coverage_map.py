@@ -84,6 +84,7 @@ class CheckSuite:
         self._with_processes = with_processes
         self._folder = project.folder / "reached"
         self._seeds = seeds = project.seeds
+        self._package = project.root / project.package
         self._models = project.models
         self.items = {item.nodeid: item for item in items}
         self._files: dict[str, list[str]] = {SEEDS: [f"{SEED}{seed}" for seed in seeds]} if seeds else {}
@@ -115,7 +116,7 @@ class CheckSuite:
         tracer.set_option("run:disable_warnings", ["no-data-collected"])
         has_processes = file in self._with_processes
         if has_processes:
-            record_subprocesses(sorted({self.root / each.file for each in functions}), folder)
+            record_subprocesses(self._package, folder)
         judges = []
         tracer.start()
         end_cpu_s = time.process_time() + FILE_CPU_S_MAX

@@ -6,7 +6,7 @@ Both are configured through inherited environment variables. A process that is k
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -42,7 +42,7 @@ parallel = true
 sigterm = true
 disable_warnings = no-data-collected,module-not-imported
 data_file = {folder}/reached
-include = {files}
+include = {package}/*
 context = ${{{context}}}
 """
 
@@ -56,11 +56,10 @@ def mutate_subprocesses(mutant: Mutant, root: Path, folder: Path) -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(folder), known)))
 
 
-def record_subprocesses(files: Iterable[Path], folder: Path) -> None:
+def record_subprocesses(package: Path, folder: Path) -> None:
     """Make Python subprocesses that are started from now on record their coverage in `folder`."""
     settings = folder / "recording.ini"
-    names = ",".join(map(str, files))
-    settings.write_text(RECORDING.format(folder=folder, files=names, context=CONTEXT), encoding="utf-8")
+    settings.write_text(RECORDING.format(folder=folder, package=package, context=CONTEXT), encoding="utf-8")
     os.environ["COVERAGE_PROCESS_START"] = str(settings)
 
 
