@@ -18,6 +18,7 @@ import msgspec
 from raftcoord.machine import Machine
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.simulator.checks.oracle import Oracle
+from raftcoord.simulator.kinds.queue import learn_item_ids
 from raftcoord.simulator.model.store import compare
 from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from raftcoord.testing.raft_checks.probe import size_of_store, state_of, untracked_deadlines
@@ -58,6 +59,7 @@ class StateChecks:
             self._indexes.append(index)
             self._outcomes.append(outcome)
             self.oracle.apply_entry(index, payload, applied)
+            learn_item_ids(self.oracle.model, machine)
             if self.oracle.model.quotas.limits:
                 self.oracle.model.quotas.end_batch(recounted_by_prefix(machine))
         elif index != self._indexes[count]:

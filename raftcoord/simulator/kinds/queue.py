@@ -25,8 +25,9 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord import aio
+from raftcoord.machine import Machine
 from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.operations import Unclaim
+from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, ItemsPlaced, Place, Unclaim
 from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
 from raftcoord.protocol.values import pack_name, unpack_value
@@ -46,6 +47,7 @@ DEAD_LETTERS: Final = "dead"
 TIMED: Final = "work4"  # the queue with a time limit
 _TIME_LIMITS_S: Final = (0.1, 0, 0.04, 0.3)  # handles declare the first
 _REPLIES: Final = "replies"  # a queue that expires when it is unused
+_WITH_IDS: Final = "by-id."  # the prefix of queues whose items are changed by id
 _UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
 _REASON_CHARS: Final = 500  # compared; the product cuts a longer reason to about 1 KiB
@@ -309,6 +311,30 @@ async def _reschedule(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "reschedule", None, work)
 
 
+async def _change_by_id(caller: Caller, step: Step, value: str) -> None:
+    """Fill a private queue, and cancel or reschedule each listed item twice. Its id works only once."""
+    queue = caller.objects.new(aio.Queue, f"{_WITH_IDS}{caller.host.name}.{caller.thread}")
+
+    async def work() -> None:
+        await queue.put_many([f"{value}.{number}" for number in range(step.count)], priority=step.count % 2)
+        await queue.put(value, delay=step.hold_ms / 1000)
+        for number, item in enumerate([item async for item in queue.items()][:3] * 2):
+            await (queue.reschedule(0.1, id=item.id) if number % 2 else queue.cancel(id=item.id))
+        await queue.clear()
+
+    await caller.call(step, "change_by_id", None, work())
+
+
+def learn_item_ids(model: Model, machine: Machine) -> None:
+    """Tell the model the ids in the queues of `_change_by_id`. They are opaque, so it cannot predict them."""
+    for name, queue in model.of(Queues).table.items():
+        if _WITH_IDS.encode() in name:
+            _, (_, items) = machine.query(ItemsPlaced(name, PAGE_ITEMS_MAX))
+            if len(items) != len(queue.waiting):
+                raise Violation("machine", f"queue {name!r} lists {items}, expected {queue.values}")
+            queue.learn_places([Place(*item[-1]) for item in items])
+
+
 async def _pause(caller: Caller, step: Step, value: str) -> None:
     """Pause the queue for `step.hold_ms`."""
     queue = _handle(caller, step.name)
@@ -335,6 +361,7 @@ CALLS: Final = (  # only in the scenarios of `directed_queues.py`
     Call("take_back", 1, _take_back),
     Call("cancel_item", 1, _cancel),
     Call("reschedule_item", 1, _reschedule),
+    Call("change_by_id", 1, _change_by_id),
     Call("pause_queue", 1, _pause),
     Call("queue_status", 1, _status),
     Call("replace_time_limit", 1, _replace_time_limit),

@@ -82,7 +82,8 @@ from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.2  # share of all seeds
-SALT: Final = 7641  # chosen so that no seed in tests/simulation/seeds.txt is directed
+SALT: Final = 7641  # changing it changes which seeds are directed
+WEIGHTS: Final = {"job_controls": 10}  # the default is 1; no other scenario makes these calls
 WINDOW: Final = 1000  # appends that a leader may have in flight
 
 
@@ -785,4 +786,5 @@ def directed(seed: int) -> Scenario | None:
     if seeded_rng(seed, "directed", SALT).random() >= SHARE:
         return None
     # Rendezvous hashing: adding a scenario changes only the seeds that select it.
-    return DIRECTED[min(DIRECTED, key=lambda name: seeded_rng(seed, "directed", name).random())](seed)
+    name = min(DIRECTED, key=lambda name: seeded_rng(seed, "directed", name).random() / WEIGHTS.get(name, 1))
+    return DIRECTED[name](seed)

@@ -23,6 +23,7 @@ _CONTROLS = {
     "take_back": 3,
     "cancel_item": 2,
     "reschedule_item": 2,
+    "change_by_id": 1,
     "pause_queue": 1,
     "queue_status": 2,
     "replace_time_limit": 1,

@@ -16,7 +16,7 @@ from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.12  # share of the seeds without another directed scenario
-SALT: Final = 443  # chosen so that no seed that a test or tests/simulation/seeds.txt names is selected
+SALT: Final = 443  # chosen so that no seed that a test names is selected
 ROUND_MS: Final = 1900
 _PLACES: Final = {
     "end": 5,
