@@ -318,7 +318,7 @@ async def _change_by_id(caller: Caller, step: Step, value: str) -> None:
     async def work() -> None:
         await queue.put_many([f"{value}.{number}" for number in range(step.count)], priority=step.count % 2)
         await queue.put(value, delay=step.hold_ms / 1000)
-        for number, item in enumerate([item async for item in queue.items()][:3] * 2):
+        for number, item in enumerate([item async for item in queue.items()][::-1][:3] * 2):
             await (queue.reschedule(0.1, id=item.id) if number % 2 else queue.cancel(id=item.id))
         await queue.clear()
 
@@ -329,9 +329,12 @@ def learn_item_ids(model: Model, machine: Machine) -> None:
     """Tell the model the ids in the queues of `_change_by_id`. They are opaque, so it cannot predict them."""
     for name, queue in model.of(Queues).table.items():
         if _WITH_IDS.encode() in name:
-            _, (_, items) = machine.query(ItemsPlaced(name, PAGE_ITEMS_MAX))
-            if len(items) != len(queue.waiting):
-                raise Violation("machine", f"queue {name!r} lists {items}, expected {queue.values}")
+            result = machine.query(ItemsPlaced(name, PAGE_ITEMS_MAX))
+            assert result is not None  # a listing never waits
+            _, (_, items) = result
+            values, expected = [item[0] for item in items], [item.value for item in queue.listed]
+            if values != expected:
+                raise Violation("machine", f"queue {name!r} lists {values}, expected {expected}")
             queue.learn_places([Place(*item[-1]) for item in items])
 
 
