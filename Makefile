@@ -15,13 +15,14 @@ IN_PARALLEL := --numprocesses logical --dist loadgroup --no-loadscope-reorder $(
 BENCH_ARGS ?=
 SEEDS ?= 300
 SIMULATE_ARGS ?=
+RECORD_ARGS ?=
 JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,8 +87,11 @@ record-release: $(VENV)/.installed ## Record the formats and interfaces of a new
 pins: $(VENV)/.created ## Update the pinned dependencies of the container image and of the tests
 	.ci/pins $(BIN)/python $(VENV)/package
 
-simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and all regression seeds (SEEDS=1000 runs more)
-	$(BIN)/raftcoord-sim --seeds $(SEEDS) --twice 20 --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
+simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds (SEEDS=1000 runs more)
+	$(BIN)/raftcoord-sim --seeds $(SEEDS) --twice 20 $(SIMULATE_ARGS)
+
+record-variants: $(VENV)/.installed ## Record or refresh the scenarios that catch broken variants (RECORD_ARGS="vote_twice" selects)
+	$(BIN)/python -m tests.simulation.record_variants $(RECORD_ARGS)
 
 disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
 	$(BIN)/python -m tests.disk_faults.disk_sweep $(SWEEP_ARGS)

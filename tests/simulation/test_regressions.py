@@ -1,7 +1,6 @@
 """Regression tests: minimized scenarios that once violated an invariant.
 
-The seeds are in `tests/simulation/seeds.txt`. Unlike a seed, a stored scenario does not change when
-`generate.py` does.
+Unlike a seed, a stored scenario does not change when `generate.py` does.
 """
 
 from __future__ import annotations

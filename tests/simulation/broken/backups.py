@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord.machine.machine import Machine
+from raftcoord.machine.session_cleanup import SessionCleanup
 from raftcoord.objects.topic.state import Topic, Topics
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import NotLeaderError
@@ -36,13 +37,7 @@ def restore_continues_topic_offsets() -> Iterator[None]:
 @variant
 def restore_keeps_sessions() -> Iterator[None]:
     """A restored cluster keeps the old cluster's sessions and everything they held."""
-
-    def broken(machine: Any, number: int, **options: Any) -> None:
-        with patched(Machine, _end_sessions=lambda self, sessions: None):
-            reset_for_restore(machine, number, **options)
-
-    reset_for_restore = Machine.reset_for_restore
-    with patched(Machine, reset_for_restore=broken):
+    with patched(SessionCleanup, end_all=lambda self: None):
         yield
 
 

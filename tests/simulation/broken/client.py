@@ -14,7 +14,7 @@ from raftcoord.client.session.keepalive import Heartbeat
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
-from raftcoord.protocol.errors import CallTimeout
+from raftcoord.protocol.errors import CallTimeout, Code
 from tests.simulation.broken.registry import patched, variant
 
 # Retries and acknowledgements.
@@ -232,4 +232,16 @@ def silent_replica_not_detected() -> Iterator[None]:
         heartbeat._connection.has_received = True
 
     with patched(Heartbeat, _tick=broken):
+        yield
+
+
+@variant
+def rejected_release_not_retried() -> Iterator[None]:
+    """A release that the store rejects because of a limit is not retried, so the grant stays held."""
+    handle = Dispatcher._handle_interim_response
+
+    def broken(self: Any, call: Any, code: int) -> bool:
+        return code != Code.LIMIT and handle(self, call, code)
+
+    with patched(Dispatcher, _handle_interim_response=broken):
         yield

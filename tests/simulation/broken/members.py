@@ -1,8 +1,4 @@
-"""Planted bugs in quorums, membership changes, rollback detection and split-brain protection.
-
-All but the last six need membership changes, which one seed in eight has. With `find_broken.py --profile
-changes`, every seed has them, as well as copied data directories.
-"""
+"""Planted bugs in quorums, membership changes, rollback detection and split-brain protection."""
 
 from __future__ import annotations
 
@@ -23,6 +19,7 @@ from raftcoord.raft.configuration import Configuration
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.replication import Replication
+from raftcoord.server.admin import members as member_requests
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.snapshot.store import SnapshotStore
@@ -376,4 +373,23 @@ def relayed_boot_id_not_checked() -> Iterator[None]:
         return True
 
     with patched(BootIdRelay, _store_boot_id=broken):
+        yield
+
+
+@variant
+def retried_membership_request_applied_again() -> Iterator[None]:
+    """A retried membership request is executed again."""
+    with patched(member_requests, apply_once=lambda current, *, request_id, change: change(current)):
+        yield
+
+
+@variant
+def rejoin_needs_leader_to_know_predecessor() -> Iterator[None]:
+    """A wiped replica cannot rejoin through a leader that never met its predecessor."""
+    known_to = Admission.identity_known_to
+
+    def broken(admission: Any, hello: Any) -> str | None:
+        return known_to(admission, hello) if hello.receiver_identity else None
+
+    with patched(Admission, identity_known_to=broken):
         yield

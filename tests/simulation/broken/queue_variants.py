@@ -431,3 +431,18 @@ def replaced_options_forgotten() -> Iterator[None]:
 
     with patched(Queues, _configure=broken):
         yield
+
+
+@variant
+def item_id_ignores_the_position() -> Iterator[None]:
+    """Cancelling a ready item by its id removes the first item of the same priority instead."""
+    remove_item = Queues.remove_item
+
+    def broken(self: Any, queue: Any, place: Any) -> Any:
+        for position in range(place.position if place.priority >= 0 else 0):
+            if (item := remove_item(self, queue, replace(place, position=position))) is not None:
+                return item
+        return remove_item(self, queue, place)
+
+    with patched(Queues, remove_item=broken):
+        yield

@@ -32,7 +32,7 @@ def quota_checked_before_log() -> Iterator[None]:
     log = Requests._propose
 
     def broken(self: Any, connection: Any, request: Any) -> None:
-        if self._machine.quota_state.rejects(request.operation.stores):
+        if self._batcher._machine.quota_state.rejects(request.operation.stores):
             connection.respond(request.sequence, Code.STORE_FULL, None)
         else:
             log(self, connection, request)

@@ -46,10 +46,10 @@ def late_listing_result_discarded() -> Iterator[None]:
     """A listing that completes after its caller has given up is discarded."""
     next_changes = Watch._next_changes
 
-    async def broken(watch: Any) -> Any:
+    async def broken(watch: Any, *arguments: Any) -> Any:
         if watch._last_number is not None:
             watch._pending_resync.value = None
-        return await next_changes(watch)
+        return await next_changes(watch, *arguments)
 
     with patched(Watch, _next_changes=broken):
         yield

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
@@ -19,6 +23,8 @@ class Variant:
 
 
 VARIANTS: Final[dict[str, Variant]] = {}
+MISFIT_ERRORS: Final = (AttributeError, NameError, TypeError)  # raised by a patch that the code has outgrown
+misfits: Final[list[str]] = []  # the tracebacks of such errors
 
 
 def variant(make: Callable[[], Iterator[None]]) -> Variant:
@@ -32,8 +38,37 @@ def variant(make: Callable[[], Iterator[None]]) -> Variant:
 
 def patched(owner: Any, **new: Any) -> AbstractContextManager[Any]:
     """Patch existing attributes of a class or module for the duration of a block."""
-    patcher: AbstractContextManager[Any] = mock.patch.multiple(owner, **new)
+    watched = {name: _watched(value) for name, value in new.items()}
+    patcher: AbstractContextManager[Any] = mock.patch.multiple(owner, **watched)
     return patcher
+
+
+def _watched(patch: Any) -> Any:
+    """Make a patch report its own errors in `misfits`, since the code under test may handle them."""
+    if isinstance(patch, property):
+        return patch.getter(_watched(patch.fget))
+    if not inspect.isfunction(patch):
+        return patch
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with _reporting_misfits():
+            return patch(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        with _reporting_misfits():
+            return await patch(*args, **kwargs)
+
+    return functools.wraps(patch)(call_async if inspect.iscoroutinefunction(patch) else call)
+
+
+@contextmanager
+def _reporting_misfits() -> Iterator[None]:
+    try:
+        yield
+    except MISFIT_ERRORS as error:
+        if Path(traceback.extract_tb(error.__traceback__)[-1].filename).parent == Path(__file__).parent:
+            misfits.append("".join(traceback.format_exception(error)))
+        raise
 
 
 class Unsynced:
