@@ -34,6 +34,11 @@ def make_app(url):
     def same(value):
         return value
 
+    @app.task(name="meet", shared=False)
+    def meet(number, count):
+        (FILES / f"ready {number}").touch()
+        return eventually(lambda: len(list(FILES.glob("ready *"))) == count)
+
     @app.task(name="work", bind=True, shared=False)
     def work(task, how):
         if task.request.retries:
@@ -83,8 +88,10 @@ def test_celery_time_limits_spare_its_own_writes_in_outage(cluster, tmp_path, po
         worker_of(app, __name__, tmp_path / "log", *options, **environment),
     ):
         work, same = app.tasks["work"], app.tasks["same"]
-        assert same.delay(0).get(2 * WAIT_S) == 0
         ways = ("retry", "replace", "fail", "publish", "hang", "hang hard", "chain")
+        # Wait for the whole pool, or the first task would spend its limit waiting for the last process.
+        meetings = [app.tasks["meet"].delay(number, len(ways)) for number in range(len(ways))]
+        assert all(meeting.get(2 * WAIT_S) for meeting in meetings)
         tasks = {how: work.s(how).set(soft_time_limit=SOFT_S, time_limit=HARD_S) for how in ways}
         tasks["chain"] |= same.s()
         results = {how: task.delay() for how, task in tasks.items()}
