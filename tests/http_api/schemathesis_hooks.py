@@ -37,7 +37,7 @@ REFUSALS = (
     r"`keep_position` needs an Idempotency-Key header",
     r"a transaction with a `lease` takes an Idempotency-Key header",
     r"`once` (cannot be combined with|belongs to the transaction)",
-    r"a write with `once` does not wait",
+    r"`wait/cancel` needs the Idempotency-Key header of the call to cancel, or else `once`",
 )
 
 
