@@ -229,7 +229,8 @@ class CheckedHost(ReplicaHost):
         elif error is not None:
             self.self_stop_count += 1
             if not self._has_reason_to_stop(error):
-                violation = Violation("no needless stop", f"{self.name} stopped: {error}")
+                text = f"{self.name} stopped: {type(error).__name__}: {error}"
+                violation = Violation("no needless stop", text)
                 violation.__cause__ = error
                 self._scheduler.fail(violation)
 

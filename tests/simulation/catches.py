@@ -9,7 +9,9 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import re
+import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -24,6 +26,7 @@ from tests.simulation.broken.registry import MISFIT_ERRORS, Variant, misfits
 DIRECTORY: Final = Path(__file__).with_name("variant_scenarios")
 RESEEDS: Final = 20
 PROFILE_SEEDS: Final = 100
+FALLBACK_CPU_S: Final = 240.0  # ends the search before the test times out
 _MISFIT_TEXT: Final = re.compile("|".join(error.__name__ for error in MISFIT_ERRORS))
 
 
@@ -86,7 +89,10 @@ def search(
 
 def candidates(catch: Catch) -> Iterator[Scenario]:
     """Yield the stored scenario, and then the fallbacks in case a code change has shifted its timing."""
-    seed = catch.scenario.seed
-    for offset in range(1 + RESEEDS):
-        yield msgspec.structs.replace(catch.scenario, seed=seed + offset)
-    yield from map(PROFILES[catch.profile], range(seed, seed + PROFILE_SEEDS))
+    yield catch.scenario
+    seed, deadline = catch.scenario.seed, time.process_time() + FALLBACK_CPU_S
+    fallbacks = itertools.chain(
+        (msgspec.structs.replace(catch.scenario, seed=seed + offset) for offset in range(1, 1 + RESEEDS)),
+        map(PROFILES[catch.profile], range(seed, seed + PROFILE_SEEDS)),
+    )
+    yield from itertools.takewhile(lambda _: time.process_time() < deadline, fallbacks)

@@ -22,10 +22,12 @@ from raftcoord.simulator.records import Record
 from raftcoord.simulator.scenarios.generate import _NEEDS_PEERS, PROFILES
 from raftcoord.simulator.scenarios.scenario import Scenario, Step
 from raftcoord.simulator.simulation import simulate
+from raftcoord.simulator.trace import Trace
 from tests.simulation.broken import VARIANTS, Variant
 from tests.simulation.catches import Catch, candidates, load, search, store, violating_run
 
 SHRINK_S: Final = 20.0
+PROGRESS_RUNS: Final = 10
 
 Thread = tuple[Step, ...]
 Edit = Callable[[Scenario], Scenario]
@@ -151,11 +153,18 @@ def find(
     variant: Variant, profile: str, scenarios: Iterable[Scenario], invariant: str | None
 ) -> Catch | None:
     """Return the first catch among `scenarios`, or None."""
-    if (found := search(variant, scenarios, invariant)) is None:
+    if (found := search(variant, _with_progress(variant, scenarios), invariant)) is None:
         return None
     scenario, result = found
     assert result.violation is not None
     return Catch(invariant=result.violation.invariant, profile=profile, scenario=scenario)
+
+
+def _with_progress(variant: Variant, scenarios: Iterable[Scenario]) -> Iterator[Scenario]:
+    for count, scenario in enumerate(scenarios, start=1):
+        yield scenario
+        if count % PROGRESS_RUNS == 0:
+            print(f"{variant.name}: not caught in {count} scenarios so far", flush=True)
 
 
 def record(variant: Variant, options: argparse.Namespace) -> Catch | None:
@@ -180,18 +189,27 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 1 if some variant was not caught."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="variants to record (default: all)")
-    parser.add_argument("--profile", choices=PROFILES, metavar="PROFILE", help="search it: %(choices)s")
-    parser.add_argument("--first-seed", type=int, default=1, metavar="SEED")
+    parser.add_argument(
+        "--profile", choices=PROFILES, metavar="PROFILE", help="profile to search: %(choices)s"
+    )
+    parser.add_argument("--first-seed", type=int, default=1, metavar="SEED", help="default: %(default)s")
     parser.add_argument("--seeds", type=int, default=300, metavar="N", help="seeds to try (%(default)s)")
     parser.add_argument(
-        "--invariant", choices=INVARIANTS, metavar="NAME", help="require it (default: the stored one, or any)"
+        "--invariant",
+        choices=INVARIANTS,
+        metavar="NAME",
+        help="invariant to violate (default: the stored one, or any)",
     )
+    parser.add_argument("--trace", action="store_true", help="print every event of the failing run")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.names if name not in VARIANTS]:
         parser.error(f"no such variant: {', '.join(unknown)}")
     status = 0
     for name in options.names or VARIANTS:
         if catch := record(VARIANTS[name], options):
+            if options.trace:
+                with VARIANTS[name].apply():
+                    print(simulate(catch.scenario, Trace(print).record).violation)
             print(f"{name}: violates {catch.invariant!r} with {catch.scenario.summary()}", flush=True)
         else:
             print(f"{name}: NOT CAUGHT; try another --profile, or more --seeds", flush=True)

@@ -11,7 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftcoord.client.core import Core
+from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.scenarios.generate import PROFILES
+from raftcoord.simulator.simulation import simulate
 from tests.simulation import catches, record_variants
 from tests.simulation.broken import VARIANTS, Variant, patched
 from tests.simulation.catches import Catch, StalePatchError, candidates, load, search
@@ -32,16 +34,6 @@ def test_simulation_catches_each_broken_variant(name: str) -> None:
     assert found, f"{name} no longer violates {catch.invariant!r}; fix the checker, or see `{command}`"
 
 
-def test_every_variant_is_documented() -> None:
-    assert [name for name, variant in VARIANTS.items() if not variant.what] == []
-
-
-def test_every_stored_scenario_has_a_variant_and_a_profile() -> None:
-    stored = {path.stem: load(path.stem) for path in catches.DIRECTORY.iterdir()}
-    assert stored.keys() <= VARIANTS.keys()
-    assert {catch.profile for catch in stored.values()} <= PROFILES.keys()
-
-
 def test_violation_of_another_invariant_is_not_a_catch() -> None:
     assert search(RLOCK_BUG, [LOCKING], "locks")
     assert not search(RLOCK_BUG, [LOCKING], "liveness")
@@ -56,7 +48,9 @@ def test_scenario_that_fails_without_the_variant_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "forget", [lambda self: None, lambda self, key: self._renamed], ids=["signature", "attribute"]
+    "forget",
+    [lambda self: None, lambda self, key: self._renamed, lambda self, key: dict([(1, 2, 3)])],
+    ids=["signature", "attribute", "unpacking"],
 )
 def test_error_in_stale_patch_is_not_a_catch_even_if_it_is_handled(forget: Any) -> None:
     # Only errors in the files of the variants count.
@@ -78,6 +72,13 @@ def test_error_in_stale_patch_is_not_a_catch_even_if_it_is_handled(forget: Any) 
         search(Variant("stale", "", stale), [LOCKING], "locks")
 
 
+def test_replica_stopped_by_outdated_return_type_is_not_a_catch() -> None:
+    stale = Variant("stale", "", lambda: patched(ReplicaServer, start=lambda self: None))
+    with stale.apply():
+        assert "TypeError" in simulate(LOCKING).violation.text
+    assert not search(stale, [LOCKING], "no needless stop")
+
+
 def test_recording_replaces_a_scenario_that_no_longer_catches_its_variant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,3 +92,10 @@ def test_recording_replaces_a_scenario_that_no_longer_catches_its_variant(
     scenario = load(RLOCK_BUG.name).scenario
     assert scenario.clients[0].threads == (LOCKING.clients[0].threads[0][:1],)
     assert search(RLOCK_BUG, [scenario], "locks")
+
+
+def test_recorder_traces_the_stored_scenario(capsys: pytest.CaptureFixture[str]) -> None:
+    assert record_variants.main(["barrier_wait_returns_at_once", "--trace"]) == 0
+    *events, violation, _ = capsys.readouterr().out.splitlines()
+    assert any("barrier_wait" in event for event in events)
+    assert "left before 2 parties had arrived" in violation

@@ -27,6 +27,7 @@ from raftcoord.simulator.client_objects import BelievedGrant
 from raftcoord.simulator.clients import ClientHost
 from raftcoord.simulator.faults import corruption, damage
 from raftcoord.simulator.faults.bit_rot import BitFlip, Corruption
+from raftcoord.simulator.faults.disaster_recovery import RecoveryWorld
 from raftcoord.simulator.scenarios.scenario import Scenario
 from raftcoord.simulator.simulation import simulate
 from raftcoord.storage.errors import FatalError
@@ -58,7 +59,7 @@ def test_checker_detects_unexpected_replica_stop(monkeypatch: pytest.MonkeyPatch
         raise FatalError("cannot go on")
 
     monkeypatch.setattr(ReplicaServer, "start", start)
-    assert "r1 stopped: cannot go on" in _broken(scenario(), "no needless stop")
+    assert "r1 stopped: FatalError: cannot go on" in _broken(scenario(), "no needless stop")
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -274,3 +275,11 @@ def test_liveness_checker_flags_only_timeouts_of_client_default_deadline(
     plan = msgspec.structs.replace(patient, timeout_ms=150)
     text = _broken(msgspec.structs.replace(one, clients=(plan,)), "liveness")
     assert "timed out on <Call variable_" in text
+
+
+@pytest.mark.parametrize("is_serving", [False, True], ids=["none", "all"])
+def test_checker_detects_wrong_number_of_clusters_after_recovery(
+    is_serving: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RecoveryWorld, "_serving", lambda world: list(world.replicas) if is_serving else [])
+    _broken(calling(("set", "v1"), has_recovery=True), "one cluster serves")

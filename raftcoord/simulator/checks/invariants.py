@@ -237,6 +237,7 @@ INVARIANTS: Final[dict[str, str]] = {
         "or is still in the queue. An acknowledged item is never redelivered"
     ),
     "items keep their headers": "an item is delivered with the headers that it was put with",
+    "item ids work once": "after an item is cancelled or rescheduled, its id matches no item",
     "items keep their failures": "an item's last failure has no other item's reason",
     "deliveries are counted": (
         "an item's delivery count increases with each claim, and never exceeds the limit"

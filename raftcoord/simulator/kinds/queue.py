@@ -312,14 +312,18 @@ async def _reschedule(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _change_by_id(caller: Caller, step: Step, value: str) -> None:
-    """Fill a private queue, and cancel or reschedule each listed item twice. Its id works only once."""
+    """Fill a private queue, and cancel or reschedule its last three items twice. An id works only once."""
     queue = caller.objects.new(aio.Queue, f"{_WITH_IDS}{caller.host.name}.{caller.thread}")
 
     async def work() -> None:
         await queue.put_many([f"{value}.{number}" for number in range(step.count)], priority=step.count % 2)
         await queue.put(value, delay=step.hold_ms / 1000)
-        for number, item in enumerate([item async for item in queue.items()][::-1][:3] * 2):
-            await (queue.reschedule(0.1, id=item.id) if number % 2 else queue.cancel(id=item.id))
+        items = [item async for item in queue.items()][::-1][:3]
+        for number, item in enumerate(items * 2):
+            reschedules = (number + step.count) % 2
+            changed = await (queue.reschedule(0.1, id=item.id) if reschedules else queue.cancel(id=item.id))
+            if changed and number >= len(items):
+                caller.fail("item ids work once", f"the id of {item.value} changed an item again")
         await queue.clear()
 
     await caller.call(step, "change_by_id", None, work())

@@ -24,6 +24,7 @@ class Variant:
 
 VARIANTS: Final[dict[str, Variant]] = {}
 MISFIT_ERRORS: Final = (AttributeError, NameError, TypeError)  # raised by a patch that the code has outgrown
+_PATCH_ERRORS: Final = (*MISFIT_ERRORS, LookupError, ValueError)  # the same, if raised in the patch itself
 misfits: Final[list[str]] = []  # the tracebacks of such errors
 
 
@@ -65,7 +66,7 @@ def _watched(patch: Any) -> Any:
 def _reporting_misfits() -> Iterator[None]:
     try:
         yield
-    except MISFIT_ERRORS as error:
+    except _PATCH_ERRORS as error:
         if Path(traceback.extract_tb(error.__traceback__)[-1].filename).parent == Path(__file__).parent:
             misfits.append("".join(traceback.format_exception(error)))
         raise
