@@ -34,6 +34,7 @@ def test_gateway_metrics_count_requests_by_route_and_status(gateway, name):
     assert name not in gateway.get("/metrics").body
 
 
+@pytest.mark.slow
 def test_gateway_without_cluster_is_healthy_but_not_ready(refused_address):
     with GatewayProcess(refused_address, constants={"LEADER_TIMEOUT_S": 0.2}) as gateway:
         assert (gateway.get("/healthz").status, gateway.get("/readyz").status) == (200, 503)

@@ -136,6 +136,7 @@ def test_http_prefix_list_paginates_and_watch_reports_changes(gateway, client, n
     assert watch.reply().body["changes"] == [{"name": prefix + "b", "value": None, "revision": 0}]
 
 
+@pytest.mark.slow
 def test_http_prefix_watch_reports_revision_too_old(gateway, name):
     revision = gateway.ok("prefix/list", {"prefix": f"{name}/"})["revision"]
     for _ in range(10_000 // 64 + 1):

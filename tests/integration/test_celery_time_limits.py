@@ -81,14 +81,14 @@ can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Ce
 
 @pytest.mark.parametrize("pool", ["fork", "gevent", pytest.param("spawn", marks=can_spawn)])
 def test_celery_time_limits_spare_its_own_writes_in_outage(cluster, tmp_path, pool):
-    options = ("-c7", "--without-mingle", "-P", "gevent" if pool == "gevent" else "prefork")
+    ways = ("retry", "replace", "fail", "publish", "hang", "hang hard", "chain")
+    options = (f"-c{len(ways)}", "--without-mingle", "-P", "gevent" if pool == "gevent" else "prefork")
     environment = {"FILES": str(tmp_path), "START_METHOD": "spawn" if pool == "spawn" else "fork"}
     with (
         app_at(cluster.address, make_app) as app,
         worker_of(app, __name__, tmp_path / "log", *options, **environment),
     ):
         work, same = app.tasks["work"], app.tasks["same"]
-        ways = ("retry", "replace", "fail", "publish", "hang", "hang hard", "chain")
         # Wait for the whole pool, or the first task would spend its limit waiting for the last process.
         meetings = [app.tasks["meet"].delay(number, len(ways)) for number in range(len(ways))]
         assert all(meeting.get(2 * WAIT_S) for meeting in meetings)

@@ -129,6 +129,7 @@ def test_kombu_consumer_round_robins_queues_with_one_shared_wait(connection, sto
         assert eventually(lambda: [one.waiting for one in store.names("queues/")] == [1] * 10)
 
 
+@pytest.mark.slow
 def test_kombu_consumer_retries_when_wait_is_refused_by_waiter_limit(connection, store, caplog):
     names = [f"queues/{number}" for number in range(256)]
 
@@ -323,6 +324,7 @@ def test_kombu_ignores_redis_options_but_rejects_conflicting_key_prefixes(url, s
     publish("bank:")
 
 
+@pytest.mark.slow
 def test_kombu_global_keyprefix_needs_no_extra_token_permission(caplog):
     with LocalCluster(1) as cluster:
         token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/queues/"])

@@ -13,6 +13,7 @@ from raftcoord.demo import parts
 TITLES = [part.title for part in parts.PARTS]
 
 
+@pytest.mark.slow
 def test_demo_passes_every_part_with_leader_killed() -> None:
     demo = subprocess.run(
         [sys.executable, "-m", "raftcoord.cli", "demo"],

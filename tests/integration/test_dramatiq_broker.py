@@ -278,6 +278,7 @@ def test_dramatiq_actor_sends_to_another_broker_with_that_brokers_timeout(broker
         assert eventually(lambda: timeouts == [2, 30])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [False, True])
 def test_dramatiq_time_limit_does_not_interrupt_writes_after_actor(url, cluster, fails):
     limit, runs = TimeLimit(time_limit=2000, interval=50), []
@@ -312,6 +313,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_dramatiq_dead_letters_only_the_message_that_crashes_its_worker(broker, url):
     work = dramatiq.actor(lambda name: None, actor_name="work", broker=broker)
     queue = Queue("queues/default", client=broker.client)

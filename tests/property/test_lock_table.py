@@ -183,6 +183,7 @@ def test_lock_grants_match_reference_model(data: st.DataObject, steps: int) -> N
     play(lambda options: data.draw(st.sampled_from(options)), steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_lock_grants_match_reference_model_in_long_runs(seed: int) -> None:
     play(random.Random(seed).choice, 300)

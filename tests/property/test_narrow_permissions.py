@@ -131,6 +131,7 @@ def test_narrow_permissions_cannot_read_or_change_other_objects(seed: int) -> No
     assert find_violation(seed) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unchecked", [Commit, variable.CompareAndSet, queue.Get, List, Changes, Find])
 def test_permission_fuzzer_detects_unchecked_operation(unchecked: type[Operation[Any]]) -> None:
     assert any(find_violation(seed, unchecked=unchecked) for seed in range(100))

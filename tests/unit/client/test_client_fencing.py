@@ -287,6 +287,7 @@ async def test_fenced_option_is_pickled_only_if_set(server, kind):
         assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced  # noqa: S301
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "rlock"])
 async def test_failed_and_nested_acquisitions_leave_no_fences_behind(server, kind):
     def count_fences():

@@ -96,6 +96,7 @@ def test_snapshot_with_non_blocking_operation_as_waiter_is_rejected(harness: Har
         Machine(KINDS).restore(encoded(values))
 
 
+@pytest.mark.slow
 def test_truncated_or_bit_flipped_machine_snapshot_is_rejected() -> None:
     """This holds even if the corrupt bytes would decode to another valid state."""
     data = WRITTEN_BEFORE

@@ -222,6 +222,7 @@ def random_step(rng, harness, client, numbers, fences):
         harness.let_pass(rng.randrange(50))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_cancel_and_reschedule_change_exactly_the_listed_item(harness, seed, monkeypatch):
     monkeypatch.setattr(chunked_deque, "CHUNK_VALUES_MAX", 3)

@@ -72,6 +72,7 @@ def test_valid_peer_messages_pass_validation(body: dict[str, Any]) -> None:
     assert m.require_valid(envelope(body))["body"] is body
 
 
+@pytest.mark.slow
 @given(junk)
 def test_peer_message_validation_rejects_arbitrary_values(value: Any) -> None:
     assert m.check(value) is not None

@@ -299,6 +299,7 @@ def with_equal_hashes(count: int) -> list[uuid.UUID]:
     return [uuid.UUID(int=number * (2**61 - 1)) for number in range(count)]
 
 
+@pytest.mark.slow
 def test_value_codec_rejects_hash_collision_flood() -> None:
     assert len(set(map(hash, with_equal_hashes(50)))) == 1
     items = [msgpack.ExtType(6, msgpack.packb([item.bytes])) for item in with_equal_hashes(40_000)]

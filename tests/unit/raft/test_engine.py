@@ -39,6 +39,7 @@ async def test_all_replicas_apply_entries_in_same_order() -> None:
     await assert_same_apply_order()
 
 
+@pytest.mark.slow
 def test_all_replicas_apply_entries_in_same_order_on_uvloop() -> None:
     """uvloop runs in real time, so a stall of this process must not make a peer look unresponsive."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

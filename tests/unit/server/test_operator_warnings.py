@@ -148,6 +148,7 @@ async def test_self_generated_certificate_has_no_expiry_warning(tmp_path: Path) 
         assert "certificate_left_seconds{" not in generate_latest(make_registry(server.observe, "")).decode()
 
 
+@pytest.mark.slow
 async def test_operator_warning_is_logged_immediately_and_then_daily(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
