@@ -46,7 +46,7 @@ def transaction_sends_only_first_write() -> Iterator[None]:
     set_value = aio.Transaction.set
 
     def broken(self: Any, *args: Any, **options: Any) -> None:
-        if not vars(self).setdefault("has_set", False):
+        if not hasattr(self, "has_set"):
             set_value(self, *args, **options)
         self.has_set = True
 
