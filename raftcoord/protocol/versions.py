@@ -82,6 +82,8 @@ SESSION_LIST_SINCE: Final = 5  # a replica lists its sessions on request
 REPLACED_OPTIONS_SINCE: Final = 6  # a queue remembers the option values that `Configure` replaced
 RELAY_SINCE: Final = 6  # a connection can relay writes into other sessions of its token (`InSession`)
 
+# Version 7 (release 0.7.0).
+
 
 class Release(msgspec.Struct, frozen=True):
     """A raftcoord release and the cluster versions that it supports.
@@ -109,5 +111,5 @@ class Release(msgspec.Struct, frozen=True):
 
 
 THIS_RELEASE: Final = Release(
-    __version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
+    __version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
 )

@@ -155,7 +155,7 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
                 assert eventually(site.is_healthy, 30)
                 count_follower_reads(reader)
             assert eventually(lambda: count_follower_reads(reader) > 0, 30)
-        assert "The cluster is now at version 6." in command(site, capsys, "upgrade")
+        assert "The cluster is now at version 7." in command(site, capsys, "upgrade")
         assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
 
         command(site, capsys, "auth", "observe", is_admin=True)
