@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen_tests.hosts.replica import ROOT
-from raftcoord import Client
+from raftcoord import Client, __version__
 from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.values import pack_name, pack_value
@@ -22,7 +22,10 @@ PUBLISHED: Final = {  # oldest first
     "0.3.0": "44f7fc9098b9e61cdea976add9652f607ae33eba",
     "0.4.0": "09269e680481acfe3467aedf09ad8d644600c2de",
     "0.5.0": "5c72166dcc6253dcd895817dff012a2b35b9a26d",
+    "0.6.0": "9137cb252128c4686425a87e3872348cb257ff64",
 }
+# The releases to upgrade from. This tree's own version is published too, until the version is raised.
+EARLIER: Final = tuple(release for release in PUBLISHED if release != __version__)
 
 
 def is_in_git_history(release: str) -> bool:

@@ -20,10 +20,10 @@ from jepsen_tests.nemesis.operator import (
     wait_for_stable_membership,
     wait_until,
 )
-from jepsen_tests.releases import PUBLISHED, unpack
+from jepsen_tests.releases import EARLIER, unpack
 from jepsen_tests.settings import REPLICAS
 
-_FIRST, *_LATER = PUBLISHED
+_FIRST, *_LATER = EARLIER
 
 
 class Release(NamedTuple):
@@ -86,6 +86,6 @@ FAMILY: Final = FaultFamily(
     description="a cluster of the first release is upgraded to each later one, during membership changes",
     faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
-    script=Script(replicas=REPLICAS, seconds=20.0 * (len(PUBLISHED) + 1)),  # clients outlast every upgrade
+    script=Script(replicas=REPLICAS, seconds=20.0 * (len(EARLIER) + 1)),  # clients outlast every upgrade
     initial_release=_FIRST,
 )

@@ -18,7 +18,7 @@ from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.healing import corruption_fault, crash_all
 from jepsen_tests.nemesis.operator import verify
-from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
+from jepsen_tests.releases import EARLIER, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
 from jepsen_tests.snapshots import compare_states
 from raftcoord import aio
@@ -27,7 +27,7 @@ from raftcoord.local.lifeline import Lifeline
 
 pytestmark = pytest.mark.slow
 
-FIRST = next(iter(PUBLISHED))
+FIRST = EARLIER[0]
 
 
 async def carry_out(
@@ -61,7 +61,7 @@ def test_cluster_survives_upgrade_through_all_releases_and_disk_rollback(tmp_pat
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
     versions, directory = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
-    assert versions.count("The cluster is now at version") == len(PUBLISHED) + 1
+    assert versions.count("The cluster is now at version") == len(EARLIER) + 1
     assert "was rolled back, and rejoined" in directory
 
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen_tests.releases import PUBLISHED, unpack
+from jepsen_tests.releases import EARLIER, unpack
 from raftcoord import Client, Variable
 from raftcoord.admin.observer import fetch_status
 from raftcoord.local.toml_text import toml_text
@@ -39,7 +39,7 @@ from tests.disk_faults.disk_sweep.states import write_without_stale
 from tests.support.loopback import free_addresses
 from tests.support.waiting import eventually
 
-RELEASES: Final = tuple(PUBLISHED)
+RELEASES: Final = EARLIER
 FIRST_RELEASE: Final = RELEASES[0]  # has neither `synced` nor healing
 # These write `synced` only when idle. In later releases a missing file is a fault, which `idle` trials cover.
 LATE_SYNCED: Final = ("0.2.0", "0.3.0", "0.4.0")
