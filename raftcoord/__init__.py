@@ -67,10 +67,10 @@ if TYPE_CHECKING:
     from raftcoord.objects.limit.sync import RateLimit
     from raftcoord.objects.lock.handle import RWLockStatus
     from raftcoord.objects.lock.sync import Election, Lock, MultiLock, RLock, RWLock
-    from raftcoord.objects.queue.failure_handle import DeliveryFailure
-    from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
-    from raftcoord.objects.queue.options_handle import InconsistentOptions
-    from raftcoord.objects.queue.sync import Claim, Queue, QueueGroup
+    from raftcoord.objects.queue.client.declarations import InconsistentOptions
+    from raftcoord.objects.queue.client.last_failure import DeliveryFailure
+    from raftcoord.objects.queue.client.listed import ClaimedItem, QueueItem, QueueStatus
+    from raftcoord.objects.queue.client.sync import Claim, Queue, QueueGroup
     from raftcoord.objects.schedule.handle import ScheduleStatus
     from raftcoord.objects.schedule.sync import Schedule
     from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, SemaphoreClosed, SemaphoreStatus
@@ -169,17 +169,17 @@ _HOMES = {
     "BarrierBroken": "raftcoord.objects.barrier.handle",
     "BarrierStatus": "raftcoord.objects.barrier.handle",
     "Change": "raftcoord.objects.client.watch_handle",
-    "Claim": "raftcoord.objects.queue.sync",
-    "ClaimedItem": "raftcoord.objects.queue.listed_handle",
+    "Claim": "raftcoord.objects.queue.client.sync",
+    "ClaimedItem": "raftcoord.objects.queue.client.listed",
     "Client": "raftcoord.objects.client.sync_client",
     "ClientInfo": "raftcoord.client.client_info",
     "ClientState": "raftcoord.client.states",
-    "DeliveryFailure": "raftcoord.objects.queue.failure_handle",
+    "DeliveryFailure": "raftcoord.objects.queue.client.last_failure",
     "Election": "raftcoord.objects.lock.sync",
     "Event": "raftcoord.objects.event.sync",
     "InconsistentCount": "raftcoord.objects.latch.handle",
     "InconsistentMaxLeases": "raftcoord.objects.semaphore.handle",
-    "InconsistentOptions": "raftcoord.objects.queue.options_handle",
+    "InconsistentOptions": "raftcoord.objects.queue.client.declarations",
     "InconsistentParties": "raftcoord.objects.barrier.handle",
     "Latch": "raftcoord.objects.latch.sync",
     "LatchDeleted": "raftcoord.objects.latch.handle",
@@ -191,10 +191,10 @@ _HOMES = {
     "ObserveError": "raftcoord.admin.observer",
     "Pipeline": "raftcoord.objects.client.sync_pipeline",
     "Pub": "raftcoord.objects.topic.sync",
-    "Queue": "raftcoord.objects.queue.sync",
-    "QueueGroup": "raftcoord.objects.queue.sync",
-    "QueueItem": "raftcoord.objects.queue.listed_handle",
-    "QueueStatus": "raftcoord.objects.queue.listed_handle",
+    "Queue": "raftcoord.objects.queue.client.sync",
+    "QueueGroup": "raftcoord.objects.queue.client.sync",
+    "QueueItem": "raftcoord.objects.queue.client.listed",
+    "QueueStatus": "raftcoord.objects.queue.client.listed",
     "RLock": "raftcoord.objects.lock.sync",
     "RWLock": "raftcoord.objects.lock.sync",
     "RWLockStatus": "raftcoord.objects.lock.handle",

@@ -17,11 +17,11 @@ from raftcoord.objects.latch.handle import Latch
 from raftcoord.objects.limit.handle import RateLimit
 from raftcoord.objects.lock.election_handle import Election
 from raftcoord.objects.lock.handle import Lock, MultiLock, RLock, RWLock, RWLockStatus
-from raftcoord.objects.queue.claim_handle import Claim
-from raftcoord.objects.queue.failure_handle import DeliveryFailure
-from raftcoord.objects.queue.group_handle import QueueGroup
-from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
+from raftcoord.objects.queue.client.claim_handle import Claim
+from raftcoord.objects.queue.client.group_handle import QueueGroup
+from raftcoord.objects.queue.client.handle import Queue
+from raftcoord.objects.queue.client.last_failure import DeliveryFailure
+from raftcoord.objects.queue.client.listed import ClaimedItem, QueueItem, QueueStatus
 from raftcoord.objects.schedule.handle import Schedule, ScheduleStatus
 from raftcoord.objects.semaphore.handle import Semaphore, SemaphoreStatus
 from raftcoord.objects.topic.handle import Pub, Sub, TopicStatus

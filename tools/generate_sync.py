@@ -1,6 +1,8 @@
 """Generates `objects/KIND/sync.py` and the public exports from the asyncio `objects/KIND/*handle.py` classes.
 
-It then runs `tools/generate_reference.py`, which updates the generated parts of the manual.
+A large kind keeps these files in `objects/KIND/client/`, where any module may define results and errors.
+
+The tool then runs `tools/generate_reference.py`, which updates the generated parts of the manual.
 
 Each asyncio class gets a synchronous *twin* with the same name, public members, signatures and docstrings.
   1. Coroutine methods run on the loop thread. Plain methods and properties run in the calling thread, on its
@@ -103,7 +105,9 @@ class Folder:
 
     def __init__(self, folder: Path, root: Path) -> None:
         package = root / "raftcoord"
-        handles = [Module(path, root) for path in sorted(folder.glob("*handle.py"))]
+        is_subpackage = folder.parent.name != "objects"
+        paths = sorted(folder.glob("*.py" if is_subpackage else "*handle.py"))
+        handles = [Module(path, root) for path in paths if not path.name.startswith("sync")]
         asynchronous = [Module(path, root) for path in package.glob("client/*handle.py")] + handles
         by_hand = [Module(path, root) for path in (*package.glob("sync/*.py"), *folder.glob("sync_base.py"))]
 
@@ -346,7 +350,7 @@ def formatted(path: Path, text: str, root: Path) -> str:
 def generate(root: Path) -> dict[Path, str]:
     """Return the expected contents of each generated file."""
     package = root / "raftcoord"
-    paths = sorted({path.parent for path in package.glob("objects/*/*handle.py")})
+    paths = sorted({path.parent for path in package.glob("objects/**/*handle.py")})
     folders = [folder for path in paths if (folder := Folder(path, root)).homes]
     errors: Names = {}
     results: Names = {}

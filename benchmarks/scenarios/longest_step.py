@@ -35,8 +35,8 @@ from raftcoord.backup.restore import bootstrap_from_state
 from raftcoord.local.ports import reserve
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.groups import PLACES_MAX, slot_cost
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany, Get, Put, PutTimed
+from raftcoord.objects.queue.replica.groups import PLACES_MAX, slot_cost
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.operation import Operation

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from raftcoord.backup.backup_file import BackupError, open_backup
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.items import Item, Loan, PositionedItem, without_position
 from raftcoord.objects.queue.operations import LastFailure
 from raftcoord.objects.queue.options import OptionMap
+from raftcoord.objects.queue.replica.items import Item, Loan, PositionedItem, without_position
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import unpack_value

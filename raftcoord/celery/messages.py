@@ -30,8 +30,8 @@ from raftcoord.celery.chunks import (
     unreadable_message,
     write_chunks,
 )
+from raftcoord.objects.queue.client.declarations import ItemOptions
 from raftcoord.objects.queue.operations import PRIORITY_MAX, CancelItem
-from raftcoord.objects.queue.options_handle import ItemOptions
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 

@@ -41,7 +41,7 @@ from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handl
 from raftcoord.client import forking, green
 from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.queue.options_handle import ItemOptions
+from raftcoord.objects.queue.client.declarations import ItemOptions
 
 
 class OutgoingMessage(NamedTuple):

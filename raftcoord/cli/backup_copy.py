@@ -26,8 +26,8 @@ from raftcoord import aio
 from raftcoord.backup.contents import BackupContents, SavedItem, SavedQueue
 from raftcoord.objects.client.names_handle import KINDS
 from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.queue.client.declarations import configure_operation, put_operation
 from raftcoord.objects.queue.options import OptionMap, oldest_encoding
-from raftcoord.objects.queue.options_handle import configure_operation, put_operation
 from raftcoord.objects.store.operations import PARTS_MAX, CommitInOrder, Is, commit_type
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code, UnsupportedVersion, exception_for

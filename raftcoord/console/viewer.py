@@ -24,7 +24,7 @@ from raftcoord.client.stale_reads import request_any_replica, stale_read
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.schedules import ScheduleView
 from raftcoord.objects.client.names_handle import NameListing, NameScope, strip_namespace, to_object_info
-from raftcoord.objects.queue.listed_handle import (
+from raftcoord.objects.queue.client.listed import (
     LISTING_UNSUPPORTED,
     ClaimedItem,
     ItemPage,

@@ -19,9 +19,14 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import Record, decode, encode, min_timeout, plain, record_in, seconds
-from raftcoord.objects.queue.handle import item_count, may_have_more
+from raftcoord.objects.queue.client.declarations import (
+    ItemOptions,
+    check_maxsize,
+    get_operation,
+    put_operation,
+)
+from raftcoord.objects.queue.client.handle import item_count, may_have_more
 from raftcoord.objects.queue.operations import ALL
-from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, get_operation, put_operation
 from raftcoord.protocol.errors import ClientClosed
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name

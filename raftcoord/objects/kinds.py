@@ -10,7 +10,7 @@ from raftcoord.objects.event.state import Events
 from raftcoord.objects.latch.state import Latches
 from raftcoord.objects.limit.state import RateLimits
 from raftcoord.objects.lock.state import Locks
-from raftcoord.objects.queue.state import Queues
+from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.schedule.state import Schedules
 from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store.state import Store

@@ -31,7 +31,7 @@ from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
-from raftcoord.objects.queue import failure_handle
+from raftcoord.objects.queue.client import last_failure
 from raftcoord.protocol.authentication import Credential
 from raftcoord.runtime.threads import map_in_threads
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
@@ -287,7 +287,7 @@ def with_os_patches() -> Iterator[None]:
                 "peer_fingerprint",
                 lambda end: end.peer_certificate if isinstance(end, _Socket) else peer_fingerprint(end),
             ),
-            (failure_handle, "traceback", SimpleNamespace(walk_tb=_walk_fixed_traceback)),
+            (last_failure, "traceback", SimpleNamespace(walk_tb=_walk_fixed_traceback)),
             (TokenSource, "find", _token),
             (viewer, "asyncio", loops),
             (api, "asyncio", loops),

@@ -15,10 +15,10 @@ from raftcoord.machine import frozen_list, sharded_dict, sorted_list
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.frozen_list import FrozenList
 from raftcoord.machine.sharded_dict import ShardedDict
-from raftcoord.objects.queue import chunked_deque
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue.chunked_deque import ChunkedDeque
-from raftcoord.objects.queue.queue import DedupKeys
+from raftcoord.objects.queue.replica import chunked_deque
+from raftcoord.objects.queue.replica.chunked_deque import ChunkedDeque
+from raftcoord.objects.queue.replica.queue import DedupKeys
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from tests.property.machine_actions import played, steps_of_seed

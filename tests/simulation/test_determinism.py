@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftcoord.objects.queue.failure_handle import reason_of
+from raftcoord.objects.queue.client.last_failure import reason_of
 from raftcoord.simulator.os_patches import with_os_patches
 
 pytestmark = pytest.mark.slow

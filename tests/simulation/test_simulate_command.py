@@ -25,7 +25,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from raftcoord.machine import Machine
-from raftcoord.objects.queue.state import Queues
+from raftcoord.objects.queue.replica.state import Queues
 
 put, close = Queues.put, Machine._close_session
 

@@ -30,7 +30,7 @@ NOT_DRAWN = {
         "no link is that slow: tests/unit/client/test_client_dropped_connections.py"
     ),
     "raftcoord.objects.client.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
-    "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
+    "raftcoord.objects.queue.client.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.fired.RANGES_MAX": "the model never forgets a gap: test_machine_schedules.py",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,
@@ -51,7 +51,7 @@ NOT_DRAWN = {
     "raftcoord.machine.revision_times.SAMPLES_MAX": (
         "no run lasts that long: tests/unit/machine/test_revision_times.py"
     ),
-    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": (
+    "raftcoord.objects.queue.replica.listing.PAGE_BYTES_MAX": (
         "no item is that large: tests/unit/machine/test_queue_listing.py"
     ),
     "raftcoord.objects.queue.operations.HEADERS_BYTES_MAX": _WIRE,
@@ -77,14 +77,14 @@ NOT_DRAWN = {
     "raftcoord.machine.prefix_quotas.UNSETTLED_NAMES_MAX": "the metrics check settles the charges first",
     "raftcoord.server.health.commit_latency.WINDOW_S_MAX": "only affects a warning",
     "raftcoord.machine.tokens.TOKENS_MAX": "no run has that many tokens",
-    "raftcoord.objects.queue.control.REPLACED_MAX": "no run configures that many different values",
-    "raftcoord.objects.queue.summary.PERIODS_MAX": "only limits the accuracy of a reported age",
-    "raftcoord.objects.queue.failure_handle._RELATED_MAX": _FAILURE_TEXT,
-    "raftcoord.objects.queue.failure_handle._RELATED_BYTES_MAX": _FAILURE_TEXT,
-    "raftcoord.objects.queue.failure_handle._MEMBERS_MAX": _FAILURE_TEXT,
-    "raftcoord.objects.queue.failure_handle._NOTES_MAX": _FAILURE_TEXT,
-    "raftcoord.objects.queue.failure_handle._LINE_BYTES_MAX": _FAILURE_TEXT,
-    "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "a response value, not a limit",
+    "raftcoord.objects.queue.replica.control.REPLACED_MAX": "no run configures that many different values",
+    "raftcoord.objects.queue.replica.summary.PERIODS_MAX": "only limits the accuracy of a reported age",
+    "raftcoord.objects.queue.client.last_failure._RELATED_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.client.last_failure._RELATED_BYTES_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.client.last_failure._MEMBERS_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.client.last_failure._NOTES_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.client.last_failure._LINE_BYTES_MAX": _FAILURE_TEXT,
+    "raftcoord.objects.queue.replica.admission._NO_DELIVERIES_MAX": "a response value, not a limit",
     "raftcoord.objects.store.operations.PAGE_NAMES_MAX": _WIRE,
     "raftcoord.objects.store.operations.PARTS_MAX": _WIRE,
     "raftcoord.objects.store.state._PAGE_BYTES_MAX": "no run has that many names",

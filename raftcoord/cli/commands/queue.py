@@ -61,10 +61,10 @@ from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import format_value, parse_value
 from raftcoord.console.rows import failure_origin, item_notes, item_row
 from raftcoord.console.texts import count_text, json_text, name_text
-from raftcoord.objects.queue.failure_handle import Described, bounded_reason
+from raftcoord.objects.queue.client.declarations import ItemsOptions
+from raftcoord.objects.queue.client.last_failure import Described, bounded_reason
 from raftcoord.objects.queue.operations import PRIORITY_MAX
 from raftcoord.objects.queue.options import DELIVERIES_MAX
-from raftcoord.objects.queue.options_handle import ItemsOptions
 from raftcoord.protocol.sanitize import escape_controls
 
 # Linux limits an environment variable, including its name, to 128 KiB. A larger one makes exec fail.

@@ -22,7 +22,7 @@ from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.values import print_value
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by, set_receipt
 from raftcoord.client.typed_values import unpack_all
-from raftcoord.objects.queue.handle import Queue as AsyncQueue
+from raftcoord.objects.queue.client.handle import Queue as AsyncQueue
 from raftcoord.protocol.values import unpack_value
 
 _LOANS_INITIAL: Final = 8

@@ -20,7 +20,7 @@ from raftcoord.client import default_name
 from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import failure_origin, item_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text
-from raftcoord.objects.queue.listed_handle import decode_status
+from raftcoord.objects.queue.client.listed import decode_status
 from raftcoord.objects.queue.operations import QueueSummary, Summarize
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.protocol.sanitize import escape_controls

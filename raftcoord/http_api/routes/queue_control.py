@@ -21,7 +21,7 @@ from raftcoord.http_api.routes.base import (
 )
 from raftcoord.http_api.routes.queues import failure_response
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue.listed_handle import format_item_id, parse_item_id
+from raftcoord.objects.queue.client.listed import format_item_id, parse_item_id
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.protocol.errors import TOO_NEW
 from raftcoord.protocol.operation import Duration, Operation

@@ -21,8 +21,8 @@ from raftcoord.http_api.routes.base import (
     WriteCall,
 )
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue.failure_handle import decode_failure
-from raftcoord.objects.queue.options_handle import put_operation
+from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.client.last_failure import decode_failure
 from raftcoord.protocol.operation import Duration, Operation
 from raftcoord.protocol.values import pack_value
 

@@ -11,8 +11,8 @@ from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.client.pipeline_sender_handle import Backlog, Write
 from raftcoord.objects.client.transaction_handle import check_handle_type
-from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.options_handle import ItemOptions, put_operation
+from raftcoord.objects.queue.client.declarations import ItemOptions, put_operation
+from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.variable.handle import Variable, checked_number, parse_ttl_ms, set_operation
 from raftcoord.objects.variable.operations import Add, Delete

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from raftcoord.client import fencing, forking
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
-from raftcoord.objects.queue.handle import Queue
+from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.queue.operations import Put, PutMapped
 from raftcoord.objects.store.operations import (
     PARTS_MAX,

@@ -12,13 +12,13 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
 from raftcoord.objects.client import transaction_handle
-from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions
+from raftcoord.objects.queue.client.declarations import ItemOptions, ItemsOptions
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, checked_number
 from raftcoord.protocol.public import public
 
 if TYPE_CHECKING:
     from raftcoord.objects.event.sync import Event
-    from raftcoord.objects.queue.sync import Claim, Queue
+    from raftcoord.objects.queue.client.sync import Claim, Queue
     from raftcoord.objects.topic.sync import Pub
     from raftcoord.objects.variable.sync import Variable
     from raftcoord.sync.client import SyncClientBase

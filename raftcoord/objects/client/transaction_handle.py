@@ -31,9 +31,9 @@ from raftcoord.client.typed_values import D, T
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.event.handle import Event
 from raftcoord.objects.queue import operations as queue_operations
-from raftcoord.objects.queue.claim_handle import Claim
-from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions, put_operation
+from raftcoord.objects.queue.client.claim_handle import Claim
+from raftcoord.objects.queue.client.declarations import ItemOptions, ItemsOptions, put_operation
+from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.store.operations import (
     PARTS_MAX,
     Change,

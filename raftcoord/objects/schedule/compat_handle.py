@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raftcoord.client.handle import Handle
 from raftcoord.client.logs import get_logger
-from raftcoord.objects.queue.handle import Queue
+from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.queue.operations import Put, PutLabelled
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map
 from raftcoord.objects.schedule.operations import (

@@ -32,9 +32,9 @@ from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
-from raftcoord.objects.queue import items
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.queue.queue import QUEUE_ITEMS_MAX, Queue
+from raftcoord.objects.queue.replica import items
+from raftcoord.objects.queue.replica.queue import QUEUE_ITEMS_MAX, Queue
 from raftcoord.objects.schedule import fired
 from raftcoord.objects.schedule.fired import Range
 from raftcoord.objects.schedule.operations import (

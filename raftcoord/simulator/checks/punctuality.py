@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcoord.machine import Machine
-from raftcoord.objects.queue.items import value_of
+from raftcoord.objects.queue.replica.items import value_of
 from raftcoord.protocol.cron import parse_schedule
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.simulator.kinds.election import START_TIME_S

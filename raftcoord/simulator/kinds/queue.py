@@ -26,9 +26,9 @@ import msgspec
 
 from raftcoord import aio
 from raftcoord.machine import Machine
-from raftcoord.objects.queue.batch_handle import ClaimBatch
+from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue.client.declarations import InconsistentOptions
 from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, ItemsPlaced, Place, Unclaim
-from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.simulator.caller import Caller, step_timeout_s

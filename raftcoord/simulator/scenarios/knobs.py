@@ -36,7 +36,9 @@ from raftcoord.machine import (
 from raftcoord.members import address_book
 from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
-from raftcoord.objects.queue import chunked_deque, groups, options, options_handle, queue, serving
+from raftcoord.objects.queue import options
+from raftcoord.objects.queue.client import declarations
+from raftcoord.objects.queue.replica import chunked_deque, groups, queue, serving
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
@@ -108,7 +110,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "client_waits": Bound(dispatcher, "REGISTERED_MAX", (1, 2)),
     "client_confirmations": Bound(state, "CONFIRM_BACKLOG_MAX", (1, 3)),
     "client_confirmed_bytes": Bound(state, "CONFIRM_BACKLOG_BYTES_MAX", (1, 30)),
-    "client_options_accepted": Bound(options_handle, "ACCEPTED_MAX", (1,)),
+    "client_options_accepted": Bound(declarations, "ACCEPTED_MAX", (1,)),
     "client_newest_reads": Bound(follower_reads, "NEWEST_MAX", (1, 3)),
     "client_keep_alives": Bound(keepalive, "_KEEP_ALIVES_OPEN_MAX", (1, 2)),
 }

@@ -13,9 +13,9 @@ from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import CANCELLED, OK, Applied, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.session_cleanup import SessionCleanup
-from raftcoord.objects.queue.items import without_position
 from raftcoord.objects.queue.operations import Get
-from raftcoord.objects.queue.state import Queues
+from raftcoord.objects.queue.replica.items import without_position
+from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.requests import Command

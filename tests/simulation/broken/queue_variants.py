@@ -8,10 +8,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcoord.machine.outcome import DONE, OK
-from raftcoord.objects.queue import control, deliveries, items
-from raftcoord.objects.queue.batch_handle import BatchItem
-from raftcoord.objects.queue.groups import Groups
-from raftcoord.objects.queue.items import (
+from raftcoord.objects.queue.client.batch import BatchItem
+from raftcoord.objects.queue.operations import CancelItem, Nack
+from raftcoord.objects.queue.options import OptionMap
+from raftcoord.objects.queue.replica import control, deliveries, items
+from raftcoord.objects.queue.replica.groups import Groups
+from raftcoord.objects.queue.replica.items import (
     Claim,
     Item,
     PositionedItem,
@@ -20,12 +22,10 @@ from raftcoord.objects.queue.items import (
     value_of,
     without_position,
 )
-from raftcoord.objects.queue.key_index import KeyIndex
-from raftcoord.objects.queue.operations import CancelItem, Nack
-from raftcoord.objects.queue.options import OptionMap
-from raftcoord.objects.queue.queue import DedupKeys, Queue
-from raftcoord.objects.queue.ready_items import ReadyItems
-from raftcoord.objects.queue.state import Queues
+from raftcoord.objects.queue.replica.key_index import KeyIndex
+from raftcoord.objects.queue.replica.queue import DedupKeys, Queue
+from raftcoord.objects.queue.replica.ready_items import ReadyItems
+from raftcoord.objects.queue.replica.state import Queues
 from tests.simulation.broken.registry import patched, variant
 
 # Claims.

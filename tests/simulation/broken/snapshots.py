@@ -9,7 +9,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import CopyOnWrite
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
-from raftcoord.objects.queue import queue
+from raftcoord.objects.queue.replica import queue
 from raftcoord.objects.variable import state as variable
 from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.follower import Follower

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord.objects.client.transaction_handle import Transaction
-from raftcoord.objects.queue import admission
-from raftcoord.objects.queue.queue import Queue
-from raftcoord.objects.queue.ready_items import ReadyItems
-from raftcoord.objects.queue.state import Queues
+from raftcoord.objects.queue.replica import admission
+from raftcoord.objects.queue.replica.queue import Queue
+from raftcoord.objects.queue.replica.ready_items import ReadyItems
+from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from tests.simulation.broken.registry import patched, variant
 

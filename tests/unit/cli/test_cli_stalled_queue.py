@@ -12,7 +12,7 @@ import pytest
 
 from raftcoord import LockLost, aio
 from raftcoord.cli.app import run
-from raftcoord.objects.queue import summary
+from raftcoord.objects.queue.replica import summary
 from tests.support.server_harness import serving
 
 

@@ -13,8 +13,8 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.objects.client import pipeline_sender_handle
+from raftcoord.objects.queue.client.declarations import InconsistentOptions
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.protocol import errors
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import unpack_value

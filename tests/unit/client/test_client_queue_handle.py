@@ -11,9 +11,9 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.queue import options_handle
+from raftcoord.objects.queue.client import declarations
+from raftcoord.objects.queue.client.declarations import InconsistentOptions
 from raftcoord.objects.queue.options import Options
-from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.objects.store.operations import Find
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import (
@@ -81,7 +81,7 @@ async def test_queue_handle_enforces_its_options_until_first_accepted(peer: Peer
 async def test_queue_options_are_enforced_once_per_client_not_per_handle(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(options_handle, "ACCEPTED_MAX", 2)
+    monkeypatch.setattr(declarations, "ACCEPTED_MAX", 2)
 
     async def use(name: str, maxsize: int) -> bool:
         await aio.Queue(name, maxsize, client).put(1)

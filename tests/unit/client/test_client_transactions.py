@@ -13,7 +13,7 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.client.deadline import Deadline
 from raftcoord.objects.client import sync_transaction
-from raftcoord.objects.queue.options_handle import ItemOptions
+from raftcoord.objects.queue.client.declarations import ItemOptions
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import CallTimeout

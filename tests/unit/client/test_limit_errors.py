@@ -14,7 +14,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.machine import context, machine, object_kind, session, wait_queue
-from raftcoord.objects.queue import groups, queue
+from raftcoord.objects.queue.replica import groups, queue
 from raftcoord.protocol.errors import Code, LimitReached, ValueTooLarge
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.values import pack_value

@@ -11,9 +11,9 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.machine.session_cleanup import RELEASED_PER_BATCH_MAX
-from raftcoord.objects.queue import groups
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelled, PutTimed, Size
+from raftcoord.objects.queue.replica import groups
 from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from raftcoord import CallTimeout, UnsupportedVersion, aio
-from raftcoord.objects.queue import requeue_handle
-from raftcoord.objects.queue.failure_handle import bounded_reason, reason_of
+from raftcoord.objects.queue.client import requeueing
+from raftcoord.objects.queue.client.last_failure import bounded_reason, reason_of
 from raftcoord.objects.queue.operations import REASON_BYTES_MAX, Reason
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.server_harness import serving
@@ -148,7 +148,7 @@ def test_failure_reason_handles_unprintable_grouped_and_deep_exceptions() -> Non
 async def test_requeued_dead_letters_keep_priority_and_headers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
-    monkeypatch.setattr(requeue_handle, "MOVED_MAX", 1)
+    monkeypatch.setattr(requeueing, "MOVED_MAX", 1)
     async with jobs_at(tmp_path, version) as jobs:
         failed, progress = failed_of(jobs), []
         await failed.put("same")
@@ -180,7 +180,7 @@ async def test_dead_letter_requeue_waits_or_times_out_on_full_queue(tmp_path: Pa
 async def test_requeue_waiting_on_full_queue_spares_dead_letter_deliveries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
-    monkeypatch.setattr(requeue_handle, "_FULL_PAUSE_S", 0.001)
+    monkeypatch.setattr(requeueing, "_FULL_PAUSE_S", 0.001)
     async with jobs_at(tmp_path, version) as jobs:
         await jobs.configure(maxsize=1)
         await jobs.put("occupant")

@@ -15,7 +15,7 @@ from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock import state as lock_state
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue import serving
+from raftcoord.objects.queue.replica import serving
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable

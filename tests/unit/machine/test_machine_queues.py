@@ -9,10 +9,10 @@ import msgpack
 import pytest
 
 from raftcoord.machine import machine, object_kind
-from raftcoord.objects.queue import queue
 from raftcoord.objects.queue.operations import ALL, Claim, Close, Configure, Get, Nack, Put, Size
 from raftcoord.objects.queue.options import Options
-from raftcoord.objects.queue.queue import GET_BYTES_MAX
+from raftcoord.objects.queue.replica import queue
+from raftcoord.objects.queue.replica.queue import GET_BYTES_MAX
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX

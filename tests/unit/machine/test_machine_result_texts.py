@@ -49,7 +49,7 @@ def texts_in(source: str) -> Iterator[str]:
 
 
 def test_state_machine_error_texts_are_frozen() -> None:
-    files = [*(PACKAGE / "machine").glob("*.py"), *(PACKAGE / "objects").glob("*/*.py")]
+    files = [*(PACKAGE / "machine").glob("*.py"), *(PACKAGE / "objects").glob("*/**/*.py")]
     assert {text for file in files for text in texts_in(file.read_text())} == TEXTS
 
 

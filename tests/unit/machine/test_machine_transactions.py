@@ -145,8 +145,8 @@ def _any_change(rng: random.Random, fences: list[int]) -> Any:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_ordered_transaction_matches_sequential_execution(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.objects.queue.queue.QUEUE_ITEMS_MAX", 7)
-    monkeypatch.setattr("raftcoord.objects.queue.queue.ONCE_KEYS_MAX", 1)
+    monkeypatch.setattr("raftcoord.objects.queue.replica.queue.QUEUE_ITEMS_MAX", 7)
+    monkeypatch.setattr("raftcoord.objects.queue.replica.queue.ONCE_KEYS_MAX", 1)
     rng, harness = random.Random(seed), Harness()
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
     client = harness.open()
@@ -219,7 +219,7 @@ def test_transactional_read_returns_revision_range_or_conflict(harness: Harness)
 def test_transaction_counts_its_own_deduplication_keys_toward_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftcoord.objects.queue.queue.ONCE_KEYS_MAX", 2)
+    monkeypatch.setattr("raftcoord.objects.queue.replica.queue.ONCE_KEYS_MAX", 2)
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
     client = harness.open()

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from raftcoord.machine import sorted_list
-from raftcoord.objects.queue.items import value_of
 from raftcoord.objects.queue.operations import (
     PAGE_ITEMS_MAX,
     Claim,
@@ -24,6 +23,7 @@ from raftcoord.objects.queue.operations import (
     PutLabelled,
     Size,
 )
+from raftcoord.objects.queue.replica.items import value_of
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX

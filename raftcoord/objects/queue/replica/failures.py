@@ -12,8 +12,8 @@ from typing import Any
 
 from raftcoord.machine.context import Context
 from raftcoord.machine.session import Session
-from raftcoord.objects.queue.items import Claim, FailedItem, Item, without_position
 from raftcoord.objects.queue.operations import NO_REASON, Cause, LastFailure, Reason
+from raftcoord.objects.queue.replica.items import Claim, FailedItem, Item, without_position
 from raftcoord.protocol.versions import ITEM_FAILURES_SINCE
 
 

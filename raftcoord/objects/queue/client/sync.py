@@ -10,10 +10,10 @@ from typing import Any, Generic, Literal, overload
 from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue import claim_handle, group_handle, handle
-from raftcoord.objects.queue.failure_handle import DeliveryFailure
-from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
-from raftcoord.objects.queue.sync_base import SyncClaim, SyncClaimBatch, SyncQueue, SyncQueueGroup
+from raftcoord.objects.queue.client import claim_handle, group_handle, handle
+from raftcoord.objects.queue.client.last_failure import DeliveryFailure
+from raftcoord.objects.queue.client.listed import ClaimedItem, QueueItem, QueueStatus
+from raftcoord.objects.queue.client.sync_base import SyncClaim, SyncClaimBatch, SyncQueue, SyncQueueGroup
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase

@@ -5,7 +5,7 @@ an operator takes it back.
 
 Invariants:
   1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack`, by its batch (see
-     `batch_handle.py`), by revocation or with its session.
+     `batch.py`), by revocation or with its session.
 """
 
 from __future__ import annotations
@@ -27,8 +27,14 @@ from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.batch_handle import BatchItem, ClaimBatch
-from raftcoord.objects.queue.failure_handle import DeliveryFailure, decode_failure, nack_operation, reason_of
+from raftcoord.objects.queue.client.batch import BatchItem, ClaimBatch
+from raftcoord.objects.queue.client.declarations import DeclaredOptions
+from raftcoord.objects.queue.client.last_failure import (
+    DeliveryFailure,
+    decode_failure,
+    nack_operation,
+    reason_of,
+)
 from raftcoord.objects.queue.operations import (
     CLAIMED_MAX,
     REVOKED,
@@ -43,7 +49,6 @@ from raftcoord.objects.queue.operations import (
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map, as_timed_options
-from raftcoord.objects.queue.options_handle import DeclaredOptions
 from raftcoord.protocol.errors import (
     TOO_NEW,
     CallTimeout,

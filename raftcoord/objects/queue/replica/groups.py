@@ -28,12 +28,12 @@ from raftcoord.machine.outcome import OK, WAITING, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters
-from raftcoord.objects.queue import failures
-from raftcoord.objects.queue.admission import check_request
-from raftcoord.objects.queue.items import Claim, deliveries_of
 from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, ClaimManyExplained
 from raftcoord.objects.queue.options import Declared
-from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.replica import failures
+from raftcoord.objects.queue.replica.admission import check_request
+from raftcoord.objects.queue.replica.items import Claim, deliveries_of
+from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
 from raftcoord.protocol.versions import FIRST_DELIVERY_BATCHED_SINCE, LAST_DELIVERY_ALONE_SINCE

@@ -16,7 +16,7 @@ from typing import Final
 
 from raftcoord.machine.context import Context
 from raftcoord.objects.queue.operations import QueueSummary
-from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.replica.queue import Queue
 
 PERIOD_MS: Final = 1000  # the shortest period
 PERIODS_MAX: Final = 32

@@ -17,13 +17,6 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.wait_queue import Waiter, Waiters
-from raftcoord.objects.queue import admission, failures, summary
-from raftcoord.objects.queue.groups import Groups
-from raftcoord.objects.queue.items import (
-    Claim,
-    Loan,
-    value_of,
-)
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.operations import (
     ClaimExplained,
@@ -32,8 +25,15 @@ from raftcoord.objects.queue.operations import (
     Get,
     Put,
 )
-from raftcoord.objects.queue.queue import Queue
-from raftcoord.objects.queue.storage import QueueStorage
+from raftcoord.objects.queue.replica import admission, failures, summary
+from raftcoord.objects.queue.replica.groups import Groups
+from raftcoord.objects.queue.replica.items import (
+    Claim,
+    Loan,
+    value_of,
+)
+from raftcoord.objects.queue.replica.queue import Queue
+from raftcoord.objects.queue.replica.storage import QueueStorage
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
 

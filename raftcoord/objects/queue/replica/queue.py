@@ -24,7 +24,9 @@ from raftcoord.machine.sharded_dict import ShardedDict
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sorted_list import SortedList
 from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters, list_waiters
-from raftcoord.objects.queue.items import (
+from raftcoord.objects.queue.operations import Get, Place
+from raftcoord.objects.queue.options import NO_OPTIONS, TIMED_OPTION_NAMES, OptionMap
+from raftcoord.objects.queue.replica.items import (
     Claim,
     DelayedItem,
     Item,
@@ -33,10 +35,8 @@ from raftcoord.objects.queue.items import (
     size_of,
     without_position,
 )
-from raftcoord.objects.queue.key_index import DELAYED, Slot, slot_of
-from raftcoord.objects.queue.operations import Get, Place
-from raftcoord.objects.queue.options import NO_OPTIONS, TIMED_OPTION_NAMES, OptionMap
-from raftcoord.objects.queue.ready_items import ReadyItems, SortKey
+from raftcoord.objects.queue.replica.key_index import DELAYED, Slot, slot_of
+from raftcoord.objects.queue.replica.ready_items import ReadyItems, SortKey
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 

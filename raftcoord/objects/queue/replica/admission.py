@@ -15,7 +15,7 @@ from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.queue.operations import Put, PutLabelled
 from raftcoord.objects.queue.options import NO_OPTIONS, Declared, OptionMap, as_map
-from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import CUMULATIVE_PUT_CHECK_SINCE, DEAD_LETTER_CHECK_SINCE
 

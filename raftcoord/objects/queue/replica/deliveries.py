@@ -13,13 +13,6 @@ from typing import Final, TypeAlias
 from raftcoord.machine.outcome import DONE, NOT_HOLDER, Result
 from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
-from raftcoord.objects.queue import failures
-from raftcoord.objects.queue.items import (
-    Claim,
-    Item,
-    Loan,
-    for_other_queue,
-)
 from raftcoord.objects.queue.operations import (
     NO_REASON,
     REVOKED,
@@ -30,8 +23,15 @@ from raftcoord.objects.queue.operations import (
     NackExplained,
     Unclaim,
 )
-from raftcoord.objects.queue.queue import Queue
-from raftcoord.objects.queue.serving import QueueServing
+from raftcoord.objects.queue.replica import failures
+from raftcoord.objects.queue.replica.items import (
+    Claim,
+    Item,
+    Loan,
+    for_other_queue,
+)
+from raftcoord.objects.queue.replica.queue import Queue
+from raftcoord.objects.queue.replica.serving import QueueServing
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
 

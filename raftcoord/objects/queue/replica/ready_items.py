@@ -25,10 +25,16 @@ from msgspec import Struct, field
 
 from raftcoord.machine.frozen_list import Part
 from raftcoord.machine.sorted_list import SortedList
-from raftcoord.objects.queue.chunked_deque import ChunkedDeque
-from raftcoord.objects.queue.items import BareItem, Item, PositionedItem, priority_of, without_position
-from raftcoord.objects.queue.key_index import IN_DEQUE, KeyIndex, Slot, slot_of
 from raftcoord.objects.queue.operations import PRIORITY_MAX
+from raftcoord.objects.queue.replica.chunked_deque import ChunkedDeque
+from raftcoord.objects.queue.replica.items import (
+    BareItem,
+    Item,
+    PositionedItem,
+    priority_of,
+    without_position,
+)
+from raftcoord.objects.queue.replica.key_index import IN_DEQUE, KeyIndex, Slot, slot_of
 
 SortKey: TypeAlias = tuple[int, int]  # position, number
 _PRIORITIES: Final = PRIORITY_MAX + 1

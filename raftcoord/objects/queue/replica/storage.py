@@ -13,8 +13,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
-from raftcoord.objects.queue import summary
-from raftcoord.objects.queue.items import (
+from raftcoord.objects.queue.operations import (
+    Place,
+    Put,
+    PutLabelled,
+    PutTimed,
+)
+from raftcoord.objects.queue.options import Declared, OptionMap, as_map
+from raftcoord.objects.queue.replica import summary
+from raftcoord.objects.queue.replica.items import (
     WITH_LABELS,
     Item,
     PositionedItem,
@@ -23,14 +30,7 @@ from raftcoord.objects.queue.items import (
     with_positions,
     without_position,
 )
-from raftcoord.objects.queue.operations import (
-    Place,
-    Put,
-    PutLabelled,
-    PutTimed,
-)
-from raftcoord.objects.queue.options import Declared, OptionMap, as_map
-from raftcoord.objects.queue.queue import DELAYED_PRIORITY, DedupKeys, Queue
+from raftcoord.objects.queue.replica.queue import DELAYED_PRIORITY, DedupKeys, Queue
 from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
 
 

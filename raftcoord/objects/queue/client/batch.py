@@ -24,7 +24,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
-from raftcoord.objects.queue.failure_handle import nack_operation, reason_of
+from raftcoord.objects.queue.client.last_failure import nack_operation, reason_of
 from raftcoord.objects.queue.operations import Nack, Reason, Unclaim
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.operation import Operation

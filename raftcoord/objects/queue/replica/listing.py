@@ -15,8 +15,6 @@ from typing import Any, Final, TypeAlias
 from msgspec.structs import astuple
 
 from raftcoord.machine.context import Context
-from raftcoord.objects.queue import failures
-from raftcoord.objects.queue.items import Item, PositionedItem, TrackedItem, without_position
 from raftcoord.objects.queue.operations import (
     PRIORITY_MAX,
     Claims,
@@ -27,7 +25,9 @@ from raftcoord.objects.queue.operations import (
     ListedItem,
     Place,
 )
-from raftcoord.objects.queue.queue import DELAYED_PRIORITY, Queue
+from raftcoord.objects.queue.replica import failures
+from raftcoord.objects.queue.replica.items import Item, PositionedItem, TrackedItem, without_position
+from raftcoord.objects.queue.replica.queue import DELAYED_PRIORITY, Queue
 
 PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the item that exceeds this
 

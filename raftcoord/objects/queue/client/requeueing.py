@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 
 from raftcoord.client.handle import checked_count
 from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.objects.queue.claim_handle import Claim
+from raftcoord.objects.queue.client.claim_handle import Claim
 from raftcoord.objects.queue.operations import MOVED_MAX, Move
 from raftcoord.objects.queue.options import MAXSIZE_MAX
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, UnsupportedVersion

@@ -14,7 +14,13 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftcoord.machine.sharded_dict import ShardedDict
 from raftcoord.machine.sorted_list import SortedList
-from raftcoord.objects.queue.items import DelayedItem, Item, PositionedItem, priority_of, without_position
+from raftcoord.objects.queue.replica.items import (
+    DelayedItem,
+    Item,
+    PositionedItem,
+    priority_of,
+    without_position,
+)
 
 BLOCK_ITEMS: Final = 64
 IN_DEQUE, POSITIONED, DELAYED = range(3)

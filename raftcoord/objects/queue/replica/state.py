@@ -21,17 +21,6 @@ from raftcoord.machine.context import TOO_MANY_HOLDS, Context
 from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, ObjectView
 from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
-from raftcoord.objects.queue import admission, summary
-from raftcoord.objects.queue.control import QueueControl
-from raftcoord.objects.queue.items import (
-    Claim,
-    Item,
-    Loan,
-    decode_delayed,
-    decode_items,
-    stored_bytes,
-)
-from raftcoord.objects.queue.listing import list_claims, list_page
 from raftcoord.objects.queue.operations import (
     ALL,
     Ack,
@@ -72,8 +61,19 @@ from raftcoord.objects.queue.operations import (
     Unfinished,
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
-from raftcoord.objects.queue.queue import DedupKeys, Queue
-from raftcoord.objects.queue.serving import TOO_LARGE
+from raftcoord.objects.queue.replica import admission, summary
+from raftcoord.objects.queue.replica.control import QueueControl
+from raftcoord.objects.queue.replica.items import (
+    Claim,
+    Item,
+    Loan,
+    decode_delayed,
+    decode_items,
+    stored_bytes,
+)
+from raftcoord.objects.queue.replica.listing import list_claims, list_page
+from raftcoord.objects.queue.replica.queue import DedupKeys, Queue
+from raftcoord.objects.queue.replica.serving import TOO_LARGE
 from raftcoord.protocol.errors import Code
 
 _EMPTY: Result = (int(Code.EMPTY), None)

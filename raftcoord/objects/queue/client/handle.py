@@ -17,8 +17,8 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
-from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.claim_handle import (
+from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
     ClaimLoop,
@@ -26,7 +26,15 @@ from raftcoord.objects.queue.claim_handle import (
     amend_options,
     claim_many,
 )
-from raftcoord.objects.queue.listed_handle import (
+from raftcoord.objects.queue.client.declarations import (
+    DeclaredOptions,
+    configure_operation,
+    get_operation,
+    parse_options,
+    put_operation,
+    with_dead_letters,
+)
+from raftcoord.objects.queue.client.listed import (
     LISTING_UNSUPPORTED,
     ClaimedItem,
     ItemPage,
@@ -37,6 +45,7 @@ from raftcoord.objects.queue.listed_handle import (
     decode_status,
     parse_item_id,
 )
+from raftcoord.objects.queue.client.requeueing import Requeueing
 from raftcoord.objects.queue.operations import (
     ALL,
     CLEARED_MAX,
@@ -66,15 +75,6 @@ from raftcoord.objects.queue.operations import (
     Unfinished,
 )
 from raftcoord.objects.queue.options import OptionMap
-from raftcoord.objects.queue.options_handle import (
-    DeclaredOptions,
-    configure_operation,
-    get_operation,
-    parse_options,
-    put_operation,
-    with_dead_letters,
-)
-from raftcoord.objects.queue.requeue_handle import Requeueing
 from raftcoord.protocol.errors import (
     CallTimeout,
     RaftcoordError,

@@ -8,13 +8,13 @@ from typing import Any, Self, TypeVar
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
-from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop
-from raftcoord.objects.queue.failure_handle import described
-from raftcoord.objects.queue.group_handle import QueueGroup
-from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.listed_handle import QueueItem
-from raftcoord.objects.queue.requeue_handle import Requeueing
+from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue.client.claim_handle import Claim, ClaimLoop
+from raftcoord.objects.queue.client.group_handle import QueueGroup
+from raftcoord.objects.queue.client.handle import Queue
+from raftcoord.objects.queue.client.last_failure import described
+from raftcoord.objects.queue.client.listed import QueueItem
+from raftcoord.objects.queue.client.requeueing import Requeueing
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle

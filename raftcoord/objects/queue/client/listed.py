@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, NamedTuple
 import msgspec
 
 from raftcoord.client.typed_values import T, plain_or_packed
-from raftcoord.objects.queue.failure_handle import decode_failure
+from raftcoord.objects.queue.client.last_failure import decode_failure
 from raftcoord.objects.queue.operations import ListedClaim, ListedItem, Place, QueueSummary
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value

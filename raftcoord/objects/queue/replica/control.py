@@ -12,14 +12,6 @@ from raftcoord.machine.object_kind import TOO_MANY_OBJECTS
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.wait_queue import list_waiters
-from raftcoord.objects.queue import admission
-from raftcoord.objects.queue.deliveries import QueueDeliveries
-from raftcoord.objects.queue.items import (
-    Item,
-    PositionedItem,
-    for_other_queue,
-    without_position,
-)
 from raftcoord.objects.queue.operations import (
     CancelItem,
     ClaimMany,
@@ -35,7 +27,15 @@ from raftcoord.objects.queue.operations import (
     TakeBack,
 )
 from raftcoord.objects.queue.options import as_map
-from raftcoord.objects.queue.queue import DELAYED_PRIORITY, Queue
+from raftcoord.objects.queue.replica import admission
+from raftcoord.objects.queue.replica.deliveries import QueueDeliveries
+from raftcoord.objects.queue.replica.items import (
+    Item,
+    PositionedItem,
+    for_other_queue,
+    without_position,
+)
+from raftcoord.objects.queue.replica.queue import DELAYED_PRIORITY, Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import REPLACED_OPTIONS_SINCE
 

@@ -9,8 +9,8 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.claim_handle import (
+from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
     ClaimLoop,
@@ -19,7 +19,7 @@ from raftcoord.objects.queue.claim_handle import (
     claim_many,
     describe_queues,
 )
-from raftcoord.objects.queue.handle import Queue
+from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name

@@ -1,0 +1,1 @@
+"""The client side of queues: handles, claims and the worker loop."""

@@ -1,0 +1,1 @@
+"""The replicated state of queues. It is pure; start with `state.py`."""
