@@ -35,6 +35,7 @@ from raftcoord.celery.outages import outlast_for_state
 from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
 from raftcoord.client.timeouts import parse_timeout
+from raftcoord.objects.queue import options_handle  # noqa: F401 - Celery finds old errors in `sys.modules`
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.protocol.errors import NoAnswer, StoreFull, ValueTooLarge
 from raftcoord.protocol.operation import RESULT_BYTES_MAX

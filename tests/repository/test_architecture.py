@@ -611,37 +611,22 @@ def test_docs_have_no_machine_specific_paths_or_dead_links() -> None:
         ("testing/x.py", "import pysyncobj.journal", "pysyncobj does not belong in testing"),
         ("client/x.py", "from raftcoord.server import config", "client must not import server"),
         ("client/x.py", "from raftcoord.local import cluster", "client must not import local"),
-        (
-            "client/x.py",
-            "def f():\n    import raftcoord.objects.queue.client.handle",
-            "import objects: handle",
-        ),
-        (
-            "sync/x.py",
-            "if TYPE_CHECKING:\n    import raftcoord.objects.queue.client.sync",
-            "import objects: sync",
-        ),
+        ("client/x.py", "def f():\n    import raftcoord.objects.queue.handle", "import objects: handle"),
+        ("sync/x.py", "if TYPE_CHECKING:\n    import raftcoord.objects.queue.sync", "import objects: sync"),
         ("client/x.py", "def f():\n    import raftcoord.testing.x", "client must not import testing"),
         (
             "machine/x.py",
             "from raftcoord.objects.kinds import KINDS",
             "must not import objects: kinds",
         ),
-        ("objects/queue/replica/state.py", "import asyncio", "state is pure and must not import asyncio"),
-        (
-            "objects/queue/replica/state.py",
-            "from raftcoord.client import x",
-            "objects: state must not import client",
-        ),
+        ("objects/queue/client/x.py", "import raftcoord.objects.queue.replica.x", "import objects: state"),
+        ("objects/queue/replica/x.py", "import asyncio", "state is pure and must not import asyncio"),
+        ("objects/queue/state.py", "from raftcoord.client import x", "objects: state must not import client"),
         ("objects/queue/operations.py", "import raftcoord.machine.x", "operations must not import machine"),
-        (
-            "objects/queue/client/handle.py",
-            "import raftcoord.objects.queue.replica.state",
-            "must not import objects: state",
-        ),
+        ("objects/queue/handle.py", "import raftcoord.objects.queue.state", "must not import objects: state"),
         (
             "server/x.py",
-            "from raftcoord.objects.queue.client.handle import Queue",
+            "from raftcoord.objects.queue.handle import Queue",
             "import objects: handle",
         ),
         ("testing/x.py", "def f():\n    import dask.config", "dask does not belong in testing"),
@@ -666,7 +651,7 @@ def test_import_lint_flags_forbidden_import(file: str, source: str, violation: s
     [
         ("client/x.py", "def f():\n    from raftcoord.local.x import LocalCluster"),
         ("client/x.py", "if TYPE_CHECKING:\n    from raftcoord.local.x import LocalCluster"),
-        ("objects/queue/client/handle.py", "from raftcoord.objects.queue.operations import Put"),
+        ("objects/queue/handle.py", "from raftcoord.objects.queue.operations import Put"),
         ("raft/x.py", "import pysyncobj\nfrom raftcoord.protocol.errors import Code"),
         (
             "machine/x.py",

@@ -1,0 +1,5 @@
+"""Data that releases up to 0.3.0 stored, such as pickles, names this module."""
+
+from raftcoord.objects.queue.client.sync import Queue, QueueGroup
+
+__all__ = ["Queue", "QueueGroup"]
