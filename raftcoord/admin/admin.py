@@ -172,9 +172,12 @@ class Admin:
     def verify(self, timeout: float = VERIFY_TIMEOUT_S) -> Comparison:
         """Run a corruption check: compare the state hashes of all replicas.
 
-        If a majority agrees, any replica that differs from it stops.
+        If a majority agrees, any replica that differs from it stops. Unless you pass `timeout`, the call
+        fails after 10 s without a leader.
         """
-        response = self.ask_leader("verify", timeout=timeout)
+        search_s = TIMEOUT_S if timeout is VERIFY_TIMEOUT_S else timeout  # `is`: the argument was omitted
+        connection, response, _ = self._discovery.reach_leader("verify", timeout_s=timeout, search_s=search_s)
+        connection.close()
         names = (tuple(response[key]) for key in ("same", "different", "skipped", "absent"))
         return Comparison(response["majority"], *names)
 

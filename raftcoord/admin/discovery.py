@@ -131,8 +131,13 @@ class Discovery:
                     raise NotConnected(str(error)) from None
         return results
 
-    def reach_leader(self, request: str, *arguments: Any, timeout_s: float = TIMEOUT_S) -> Reached:
+    def reach_leader(
+        self, request: str, *arguments: Any, timeout_s: float = TIMEOUT_S, search_s: float = math.inf
+    ) -> Reached:
         """Send a request to the leader, retrying across failovers. The caller closes the connection.
+
+        Args:
+            search_s: give up before `timeout_s` if there is no leader for this long.
 
         Raises:
             NotConnected: no leader responded in time. The message has each replica's error.
@@ -140,7 +145,7 @@ class Discovery:
                 changed.
         """
         deadline = time.monotonic() + timeout_s
-        search_until = min(deadline, time.monotonic() + TIMEOUT_S)  # the rest is for the response
+        search_until = min(deadline, time.monotonic() + search_s)
         problems: dict[str, str] = {}
         tried: set[str] = set()
         untried: list[str] = []
@@ -168,10 +173,10 @@ class Discovery:
             except ObserveError as error:
                 problems[address] = str(error)
             if time.monotonic() - started_at > _IN_PROGRESS_AFTER_S:
-                search_until = min(deadline, time.monotonic() + TIMEOUT_S)
+                search_until = min(deadline, time.monotonic() + search_s)
         reason = "; ".join(problems.values()) or "no response"
         raise NotConnected(
-            f"no leader within {min(timeout_s, TIMEOUT_S):g} s: {reason}. Run `raftcoord status` to "
+            f"no leader within {min(timeout_s, search_s):g} s: {reason}. Run `raftcoord status` to "
             "see what the replicas are waiting for"
         )
 
