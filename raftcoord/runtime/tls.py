@@ -9,7 +9,8 @@ Invariants:
   1. TLS 1.3 is the minimum, and sessions are never resumed, so every connection presents its certificate.
   2. `channel_binding` is equal at both ends unless the connection is intercepted. It is empty without TLS.
   3. Certificate rotation needs no restart: configured files are reloaded when their contents change. If the
-     new files are unusable, the old ones stay in effect, and a warning says why.
+     new files are unusable, the old ones stay in effect, and a warning says why. An emptied file is
+     unusable. A file that has been empty since the process started counts as not configured, with a warning.
   4. The key exchange groups are left to OpenSSL's configuration. `set_ecdh_curve` accepts only one curve,
      which would override the administrator's policy and disable post-quantum key exchange.
 """
@@ -79,6 +80,9 @@ class CertificateExpiry(msgspec.Struct, frozen=True):
 # The certificate fingerprint of each server context, which `ssl` does not expose. A subclass that stored it
 # would make gevent warn when it patches `ssl`.
 _fingerprints: Final[weakref.WeakKeyDictionary[ssl.SSLContext, bytes]] = weakref.WeakKeyDictionary()
+# What this process last loaded from each configured path. A `Certificate` first reads its files when it is
+# used, and a replica that repairs itself creates new ones, possibly after a file was emptied (invariant 3).
+_last_loaded: Final[dict[str, bytes]] = {}
 
 
 class Certificate:
@@ -93,6 +97,7 @@ class Certificate:
 
     def __init__(self, files: TlsFiles, clock: Clock) -> None:
         self._files = files
+        self._paths = (files.cert, files.key, files.ca)
         self._clock = clock
         self._checked_at = float("-inf")
         self._contents: tuple[bytes, ...] | None = None
@@ -113,17 +118,47 @@ class Certificate:
     def load(self) -> None:
         """Load the files, or generate a certificate. Raises TlsError if the files are unusable."""
         try:
-            contents = self._read()
-            if contents != self._contents:
-                self._contexts = _build_contexts(*contents)
-                is_reload, self._contents = self._contents is not None, contents
-                self._expiries = self._find_expiries(*contents)
-                self._missing_usages = missing_key_usages(contents[0]) if self.has_ca else []
-                if is_reload:
-                    self.log_missing_usages()
+            # Modification times are unreliable, since a symlink may have been swapped.
+            contents = tuple(map(_read_file, self._paths))
+            for path, data in zip(self._paths, contents, strict=True):
+                if not data and _last_loaded.get(path):
+                    self._use(self._contents or tuple(map(_last_loaded.get, self._paths, contents)))
+                    raise ValueError(f"{path} is empty")
+            self._use(contents)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise TlsError(f"cannot load tls_cert, tls_key and tls_ca: {reason}") from None
+
+    def _use(self, contents: tuple[bytes, ...]) -> None:
+        if contents == self._contents:
+            return
+        self._contexts = _build_contexts(*contents)
+        is_reload, self._contents = self._contents is not None, contents
+        _last_loaded.update(zip(self._paths, contents, strict=True))
+        self._expiries = self._find_expiries(*contents)
+        self._missing_usages = missing_key_usages(contents[0]) if self.has_ca else []
+        if is_reload:
+            self.log_missing_usages()
+
+    def empty_file_warning(self) -> str:
+        """Return the effect of the configured files that were loaded empty, or "" if there are none."""
+        if self._contents is None:
+            return ""
+        cert, _, ca = self._contents
+        effects = (
+            (self._files.cert, cert, "a self-signed certificate is used"),
+            (self._files.ca, ca, "peer certificates are not verified"),
+        )
+        text = "; ".join(
+            f"{path} is empty, so {effect}" for path, data, effect in effects if path and not data
+        )
+        return text and f"{text}. Replace the file; no restart is needed"
+
+    def log_startup_warnings(self) -> None:
+        """Log the warnings about the first load, once logging is set up."""
+        if warning := self.empty_file_warning():
+            logger.warning("tls_files_not_used text=%r", warning)
+        self.log_missing_usages()
 
     def log_missing_usages(self) -> None:
         """Warn if the loaded certificate lacks an extended key usage that mTLS needs.
@@ -152,7 +187,7 @@ class Certificate:
     def _load_once(self) -> None:
         with self._lock:  # several connections may arrive at once
             if self._contexts is None:
-                self.load()
+                self._load_or_keep()
 
     def server_context(self) -> ssl.SSLContext:
         """Return the context for an incoming connection."""
@@ -182,24 +217,22 @@ class Certificate:
     def _current_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         if self._contexts is None or self._clock.now() - self._checked_at >= RELOAD_INTERVAL_S:
             self._checked_at = self._clock.now()
-            try:
-                self.load()
-                problem = ""
-            except TlsError as error:
-                if self._contexts is None:
-                    raise
-                problem = str(error)
-            if problem and problem != self.problem:
-                logger.warning("tls_files_not_used text=%r", problem)
-            self.problem = problem
+            self._load_or_keep()
         assert self._contexts is not None
         return self._contexts
 
-    def _read(self) -> tuple[bytes, bytes, bytes]:
-        """Read all three files. Modification times are unreliable, since a symlink may have been swapped."""
-        files = self._files
-        cert, key, ca = (_read_file(path) for path in (files.cert, files.key, files.ca))
-        return cert, key, ca
+    def _load_or_keep(self) -> None:
+        """Load the files, or keep the previous ones and warn. Raises TlsError if there are none."""
+        try:
+            self.load()
+            problem = ""
+        except TlsError as error:
+            if self._contexts is None:
+                raise
+            problem = str(error)
+        if problem and problem != self.problem:
+            logger.warning("tls_files_not_used text=%r", problem)
+        self.problem = problem
 
 
 def _read_file(path: str) -> bytes:

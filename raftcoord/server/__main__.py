@@ -29,11 +29,12 @@ from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
+from raftcoord.runtime.tls_check import check_certificate
 from raftcoord.server.auth.audit_file import configure_audit_log
 from raftcoord.server.config.help_format import ClickStyleParser
 from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
-from raftcoord.server.config.sources import add_arguments, load_config
-from raftcoord.server.health.operator_warnings import log_warnings
+from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
+from raftcoord.server.health.operator_warnings import OperatorWarnings, log_warnings
 from raftcoord.server.host.fd_limit import FdBudget, raise_file_limit
 from raftcoord.server.host.file_modes import restrict_file_modes
 from raftcoord.server.host.store_limit import detect_store_limits
@@ -84,6 +85,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         loaded = load_config(parsed)
         _check_bootstrap_secret(loaded.config)
         certificate = _prepare_tls(loaded.config)
+        if parsed.check:
+            return _finish_check(loaded, certificate)
     except (ConfigError, TlsError) as error:
         return _fail(f"configuration: {error}", ExitCode.CONFIG)
     config = loaded.config
@@ -91,7 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.captureWarnings(True)
     for warning in loaded.warnings:
         logger.warning("config_warning text=%r", warning)
-    certificate.log_missing_usages()
+    certificate.log_startup_warnings()
     if parsed.lifeline is not None:
         _watch_lifeline(parsed.lifeline)
     restrict_file_modes(config.data_dir)
@@ -121,6 +124,12 @@ def _make_parser() -> argparse.ArgumentParser:
         add_help=False,
     )
     parser.add_argument("-h", "--help", action="help", help="Show this message and exit.")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="Check the configuration and its certificates without starting a replica. Exits with 2 if they "
+        "are invalid.",
+    )
     add_arguments(parser)
     parser.add_argument(
         "--lifeline",
@@ -154,6 +163,17 @@ def _prepare_tls(config: ServerConfig) -> Certificate:
     if config.tls_cert or not config.is_on_loopback:  # on loopback, TLS may never be used
         certificate.load()
     return certificate
+
+
+def _finish_check(loaded: LoadedConfig, certificate: Certificate) -> int:
+    """Check the certificates of a valid configuration, and print the result. Raises TlsError."""
+    now_s = time.time()
+    check_certificate(certificate, now_s)
+    expiring = OperatorWarnings(now_s=now_s, certificates=certificate.expiries()).warnings()
+    for warning in (*loaded.warnings, *expiring.values()):
+        print(sanitize_error(f"warning: {warning}"), file=sys.stderr)
+    print(f"The configuration of {loaded.config.name} is valid.")
+    return ExitCode.STOPPED
 
 
 async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -> int:

@@ -153,6 +153,8 @@ def _run(config: HttpConfig, log_level: str, log_format: str) -> None:
     from raftcoord.server.logs import configure_logging
 
     configure_logging(log_level, log_format)
+    if config.certificate is not None:
+        config.certificate.log_startup_warnings()
     raise_file_limit(config.connections_max + LINKS_MAX)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(config))

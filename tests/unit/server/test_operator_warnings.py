@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from prometheus_client import generate_latest
 
 from raftcoord.protocol.errors import Code
@@ -24,47 +20,8 @@ from raftcoord.server.leader.auto_backup import POLL_EVERY_S, RETRY_S, AutoBacku
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 from tests.support.autojump_loop import let_pass
+from tests.support.certificates import NOW, sign
 from tests.support.server_harness import RawClient, serving
-
-NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
-
-
-class Signed(NamedTuple):
-    """A certificate and its key."""
-
-    certificate: x509.Certificate
-    key: ec.EllipticCurvePrivateKey
-
-    @property
-    def pem(self) -> bytes:
-        return self.certificate.public_bytes(serialization.Encoding.PEM)
-
-    def write(self, directory: Path) -> dict[str, str]:
-        """Write the certificate and the key, and return the settings that point to the files."""
-        key = self.key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-        (directory / "cert").write_bytes(self.pem)
-        (directory / "key").write_bytes(key)
-        return {"tls_cert": str(directory / "cert"), "tls_key": str(directory / "key")}
-
-
-def sign(name: str, days: float, by: Signed | None = None, key: Any = None) -> Signed:
-    """Return a certificate that expires in `days` days. Without `by`, it is self-signed."""
-    key = key or ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(subject if by is None else by.certificate.subject)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(NOW - datetime.timedelta(days=400))
-        .not_valid_after(NOW + datetime.timedelta(days=days))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(key if by is None else by.key, hashes.SHA256())
-    )
-    return Signed(certificate, key)
 
 
 def days(*ends: float | None) -> tuple[int | None, ...]:
@@ -140,6 +97,24 @@ async def test_status_warns_when_certificate_file_is_missing(tmp_path: Path) -> 
         (tmp_path / "cert").unlink()
         (unused,) = await warnings_of(server)
         assert "cert: No such file" in unused
+
+
+@pytest.mark.parametrize(("file", "effect"), [("cert", "self-signed"), ("ca", "not verified")])
+async def test_status_warns_about_empty_tls_file(tmp_path: Path, file: str, effect: str) -> None:
+    own = sign("r1", 90)
+    (tmp_path / "ca").write_bytes(own.pem)
+    files = own.write(tmp_path)
+    (tmp_path / file).write_bytes(b"")
+    async with serving(tmp_path, **files, tls_ca=str(tmp_path / "ca")) as server:
+        (warning,) = await warnings_of(server)
+        assert effect in warning
+        (tmp_path / file).write_bytes(own.pem)
+        await let_pass(2)
+        assert await warnings_of(server) == []
+        (tmp_path / file).write_bytes(b"")
+        await let_pass(2)
+        (warning,) = await warnings_of(server)
+        assert f"{file} is empty. The previous files stay in use" in warning
 
 
 async def test_self_generated_certificate_has_no_expiry_warning(tmp_path: Path) -> None:
