@@ -68,7 +68,7 @@ class TokenSource:
         if text:
             return _parse_from_source(TOKEN_ENVIRONMENT, text)
         path = self._environment.get(TOKEN_FILE_ENVIRONMENT, "").strip()
-        return _parse_from_source(redact_tokens(path), _read_token_file(path)) if path else None
+        return load_token_file(path) if path else None
 
     def problem(self) -> str:
         """Return why the configured token is unusable, or "" if it is valid or none is configured."""
@@ -77,6 +77,11 @@ class TokenSource:
         except ValueError as error:
             return str(error)
         return ""
+
+
+def load_token_file(path: str) -> Credential:
+    """Return the token in a file. Raises ValueError if it is malformed or cannot be read."""
+    return _parse_from_source(redact_tokens(path), _read_token_file(path))
 
 
 def _read_token_file(path: str) -> str:

@@ -12,6 +12,7 @@ from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
+from raftcoord.protocol.errors import RequestImpossible
 
 _COLUMNS = ("replica", "standing", "peer address", "client address", "lag", "problem")
 peer_option = click.option(
@@ -55,17 +56,34 @@ def _cells(member: dict[str, Any]) -> tuple[str, ...]:
     is_flag=True,
     help="Add a non-voting replica, which copies the data and serves subscriptions.",
 )
+@click.option(
+    "--exist-ok", is_flag=True, help="Succeed if this member exists with the same --peer and --learner."
+)
 @operator_options
-def add(name: str, peer: str, learner: bool) -> None:
+def add(name: str, peer: str, learner: bool, exist_ok: bool) -> None:
     """Add a replica to the cluster.
 
     Start the replica with an empty data directory, and with the current members under `peers` or `join` in
     its configuration file. It copies the data first, and is promoted to voter once it has caught up.
     """
     admin = make_admin()
-    _warn(admin.add_member(name, peer, learner=learner))
+    try:
+        _warn(admin.add_member(name, peer, learner=learner))
+    except RequestImpossible:
+        if not (exist_ok and _is_member(admin, name, peer, learner=learner)):
+            raise
+        echo(f"{name} already exists")
+        return
     echo(f"{name} can now join: start it at {peer} with an empty data directory")
     _print_join(admin)
+
+
+def _is_member(admin: Admin, name: str, peer: str, *, learner: bool) -> bool:
+    standings = ("learner",) if learner else ("voter", "joining")
+    return any(
+        (each["name"], each["peer_address"]) == (name, peer) and each["standing"] in standings
+        for each in admin.members()
+    )
 
 
 @member.command("remove", epilog="\b\nExample:\n  raftcoord member remove r4")

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Any
+import time
+from typing import Any, Final
 
 import click
 
 from raftcoord.admin.summary import summarize_all
-from raftcoord.cli.exits import Exit
+from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.operator import make_admin, make_command_formatter, operator_options
+from raftcoord.cli.options import Duration
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
+from raftcoord.console.catch_up import catch_up_problems
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.health import (
+    Problem,
     find_problems,
     is_stale_address,
     replica_label,
     replica_role,
     verdict_line,
+    verdict_of,
 )
 from raftcoord.console.texts import json_text, objects_text, size_text, uptime_text
 from raftcoord.protocol.cluster_identity import describe_cluster
@@ -28,12 +33,22 @@ _QUOTA_NOTES = {
     "overfull": ", overfull: new data, locks, leases, waits and events are rejected",
 }
 _COLUMNS = ("replica", "address", "role", "lag", "log", "uptime")
+_POLL_S: Final = 0.25
 
 
-@click.command(epilog="\b\nExamples:\n  raftcoord status\n  raftcoord status --json | jq .leader")
+@click.command(
+    epilog="\b\nExamples:\n  raftcoord status\n  raftcoord status --json | jq .leader\n"
+    "  raftcoord status --wait-healthy 2m"
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
+@click.option(
+    "--wait-healthy",
+    type=Duration(),
+    help="Wait up to this long until the cluster is healthy and every voter has joined and caught up. Fail "
+    "otherwise.",
+)
 @operator_options
-def status(as_json: bool) -> int:
+def status(as_json: bool, wait_healthy: float | None) -> int:
     """Show the leader and the health of each replica.
 
     The first line is the verdict: HEALTHY, DEGRADED or UNAVAILABLE, with the reason.
@@ -44,18 +59,39 @@ def status(as_json: bool) -> int:
     Lag is the number of log entries that a replica has yet to apply. Session and object counts come from the
     leader, or from the most up-to-date replica if no leader is reachable.
 
-    Exits with 1 if there is no leader or more than one cluster, and with 3 if no replica is reachable.
+    Exits with 1 if there is no leader or more than one cluster, and with 3 if no replica is reachable. A
+    degraded cluster exits with 0, or with 1 after --wait-healthy.
     """
-    summary = summarize_all(make_admin().statuses())
+    commands = make_command_formatter()
+    summary, problems = _diagnose(commands, wait_healthy)
+    reasons = [problem.text for problem in problems]
     if as_json:
-        echo(json_text(summary))
+        echo(json_text({**summary, "verdict": verdict_of(summary, problems).lower(), "reasons": reasons}))
     else:
-        commands = make_command_formatter()
-        echo(escape_controls(verdict_line(summary, find_problems(summary, commands))))
+        echo(escape_controls(verdict_line(summary, problems)))
         _print_clusters(summary, commands)
+    if wait_healthy is not None and reasons:
+        code = Exit.NO if summary["reachable"] else Exit.UNREACHABLE
+        raise CommandError(f"the cluster is not healthy after {wait_healthy:g} s: {reasons[0]}", code)
     if not summary["reachable"]:
         return Exit.UNREACHABLE
     return Exit.OK if summary["leader"] is not None else Exit.NO
+
+
+def _diagnose(commands: CommandFormatter, wait_s: float | None) -> tuple[dict[str, Any], list[Problem]]:
+    """Return the summary and the problems that make it unhealthy, waiting up to `wait_s` for them to end."""
+    admin, deadline = make_admin(), time.monotonic() + (wait_s or 0)
+    commit_index = 0
+    while True:
+        summary = summarize_all(admin.statuses())
+        problems = [each for each in find_problems(summary, commands) if not each.is_advisory]
+        if wait_s is not None and not problems:
+            # Under load, followers always trail the newest commit, so compare with the previous poll.
+            problems = catch_up_problems(summary, commit_index or summary["commit_index"])
+        if not problems or time.monotonic() >= deadline:
+            return summary, problems
+        commit_index = summary["commit_index"] if summary["leader"] else 0
+        time.sleep(_POLL_S)
 
 
 def _store_line(summary: dict[str, Any]) -> str:

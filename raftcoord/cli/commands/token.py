@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Any, Final
 
 import click
@@ -13,8 +14,11 @@ from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import AliasedGroup, Duration, combine_options
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
+from raftcoord.client.token_source import load_token_file
 from raftcoord.console.texts import count_text, duration_text, json_text
-from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.errors import RaftcoordError, RequestImpossible
+from raftcoord.protocol.permissions import Permissions, check_pattern
+from raftcoord.protocol.tokens import SECRET_BYTES, Token
 
 _COLUMNS: Final = ("token", "read", "write", "admin", "sessions")
 _AUTH_MODE_TEXTS: Final = {
@@ -56,17 +60,72 @@ def token() -> None:
 @token.command(
     "add",
     epilog="\b\nExamples:\n  raftcoord token add worker --write jobs/ --read config/\n"
-    "  raftcoord token add ops --admin --config /etc/raftcoord.toml",
+    "  raftcoord token add ops --admin --config /etc/raftcoord.toml\n"
+    "  raftcoord token add worker --write jobs/ --from-file worker.token --exist-ok",
 )
 @click.argument("name")
 @permission_options
+@click.option(
+    "--from-file", metavar="FILE", help="Add the token in FILE, from `token generate`, and do not print it."
+)
+@click.option(
+    "--exist-ok",
+    is_flag=True,
+    help="With --from-file: succeed if this token exists with the same permissions.",
+)
 @operator_options
-def add(name: str, read: list[str], write: list[str], admin: bool) -> None:
+def add(
+    name: str, read: list[str], write: list[str], admin: bool, from_file: str | None, exist_ok: bool
+) -> None:
     """Create a token and print it.
 
     The token is shown only once and cannot be retrieved later.
     """
-    echo(_admin().add_token(name, read=read, write=write, admin=admin))
+    if from_file is not None:
+        credential = load_token_file(from_file)
+        if credential.name != name:
+            raise click.UsageError(f"the token in {from_file} is named {credential.name!r}, not {name!r}")
+        rights = Permissions(tuple(map(check_pattern, read)), tuple(map(check_pattern, write)), admin)
+        is_new = _add_generated(Token(name, credential.key), rights, exist_ok=exist_ok)
+        echo(f"added {name}" if is_new else f"{name} already exists")
+    elif exist_ok:  # a second `token add --exist-ok > FILE` would succeed, and leave the file empty
+        raise click.UsageError(
+            "--exist-ok needs --from-file, because an existing token cannot be printed again; create the "
+            "file with `raftcoord token generate`"
+        )
+    else:
+        echo(_admin().add_token(name, read=read, write=write, admin=admin))
+
+
+def _add_generated(new: Token, rights: Permissions, *, exist_ok: bool) -> bool:
+    """Add a token unless it exists, and return whether it is new. An existing token never changes."""
+    admin, exists = _admin(), f"token {new.name!r} already exists"
+    found = next((each for each in admin.ask_leader("token_list") if each["name"] == new.name), None)
+    if found is None:
+        admin.ask_leader("token_add", new.name, new.secret, rights)
+        return True
+    if not exist_ok:
+        raise CommandError(f"{exists}: pass --exist-ok to accept an identical token")
+    stored = Permissions(tuple(found["read"]), tuple(found["write"]), found["admin"])
+    if stored.without(rights).union(rights.without(stored)) != Permissions():
+        raise CommandError(
+            f"{exists} with other permissions: change them with `raftcoord token grant` or `revoke`"
+        )
+    try:  # only the cluster can compare secrets: it accepts an exact repeat of a request as a retry
+        admin.ask_leader("token_add", new.name, new.secret, stored)
+    except RequestImpossible:
+        raise CommandError(f"{exists} with another value: update the file, or choose another name") from None
+    return False
+
+
+@token.command("generate", epilog="\b\nExample:\n  raftcoord token generate worker > worker.token")
+@click.argument("name")
+def generate(name: str) -> None:
+    """Generate a token without contacting a cluster.
+
+    The token is not valid until you add it with `token add --from-file`.
+    """
+    echo(Token(name, secrets.token_bytes(SECRET_BYTES)).text)
 
 
 @token.command("list", epilog="\b\nExample:\n  raftcoord token list")

@@ -10,6 +10,7 @@ import pytest
 
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.admin.summary import summarize
+from raftcoord.console.catch_up import catch_up_problems
 from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.health import find_problems, verdict_line
 from raftcoord.protocol.errors import Code
@@ -77,6 +78,31 @@ def test_only_lastingly_unready_voter_counts(
     leader, follower, other = healthy
     old = {key: value for key, value in follower.items() if key not in ("out_of_sync_s", "prefixes_full")}
     assert expected in verdict(leader, {**old, "ready": False, **changes}, other)
+
+
+@pytest.mark.parametrize(
+    ("own_view", "leader_view", "passes"),
+    [
+        ({}, {}, True),
+        ({"ready": False}, {"standing": "learner"}, True),
+        ({"ready": False}, {}, False),
+        ({"applied_index": 1}, {}, False),
+        ({"term": 0}, {}, False),
+        ({}, {"match_index": 1}, False),
+        ({}, {"connected": False}, False),
+        ({}, {"standing": "joining"}, False),
+        ({}, {"id": "not-queried"}, False),
+    ],
+)
+def test_wait_healthy_is_stricter_than_verdict(
+    healthy: Statuses, own_view: dict[str, Any], leader_view: dict[str, Any], passes: bool
+) -> None:
+    leader, follower, other = healthy
+    peers = [{**peer, **leader_view} if peer["id"] == follower["id"] else peer for peer in leader["peers"]]
+    statuses = {**leader, "peers": peers}, {**follower, **own_view}, other
+    assert verdict(*statuses).startswith("HEALTHY")
+    summary = summarize({each["name"]: each for each in statuses})
+    assert (not catch_up_problems(summary, summary["commit_index"])) == passes
 
 
 def test_leader_that_only_peers_reach_is_unavailable(healthy: Statuses) -> None:

@@ -1,0 +1,74 @@
+"""Commands that automation repeats: they succeed if the same thing exists, and fail if it differs."""
+
+import json
+
+import pytest
+
+from raftcoord import Admin, Client, LocalCluster, Variable
+
+pytestmark = pytest.mark.slow
+
+
+def test_token_add_from_file_accepts_only_identical_repeat(raftcoord, tmp_path):
+    file, config = tmp_path / "token", tmp_path / "data/replica-0/config.toml"
+    file.write_text(value := raftcoord("token", "generate", "worker").out)
+    with LocalCluster(1, data_dir=tmp_path / "data") as cluster:
+
+        def add(line):
+            done = raftcoord("token", "add", "--config", config, "--from-file", file, *line.split())
+            assert value.strip() not in done.out + done.err
+            return done
+
+        same = "worker --exist-ok --write a/ --write b/"
+        assert add("other").code == 2
+        assert raftcoord("token", "add", "worker", "--exist-ok", "--config", config).code == 2
+        assert add("worker --exist-ok --write b/")[:2] == (0, "added worker\n")
+        assert add("worker --write b/").code == 1
+        assert "other permissions" in add(same).err
+        Admin(cluster.address, secret=cluster.secret).grant("worker", write="a/")
+        assert add(same)[:2] == (0, "worker already exists\n")
+        assert add("worker --exist-ok --write b/").code == add(f"{same} --admin").code == 1
+        file.write_text(raftcoord("token", "generate", "worker").out)
+        assert "another value" in add(same).err
+        with Client(cluster.address, token=value) as client:
+            Variable("a/x", client).set(1)
+
+
+def test_member_add_accepts_only_identical_repeat(cli):
+    (member,) = json.loads(cli("member", "list", "--json").out)
+    add = ("member", "add", member["name"], "--peer", member["peer_address"])
+    assert cli(*add, "--exist-ok")[:2] == (0, f"{member['name']} already exists\n")
+    assert cli(*add).code == cli(*add, "--exist-ok", "--learner").code == 1
+    assert cli(*add[:-1], member["client_address"], "--exist-ok").code == 1
+    assert cli("member", "add", "other", *add[3:], "--exist-ok").code == 1
+
+
+def test_wait_healthy_gates_restart(raftcoord):
+    with LocalCluster(3) as cluster:
+
+        def status(*options):
+            done = raftcoord("status", "--json", *options, address=cluster.address)
+            document = json.loads(done.out)
+            return done.code, document["verdict"], bool(document["reasons"])
+
+        assert status("--wait-healthy", "1m") == (0, "healthy", False)
+        follower = (cluster.leader() + 1) % 3
+        cluster.kill(follower)
+        assert status() == (0, "degraded", True)
+        assert status("--wait-healthy", "300ms") == (1, "degraded", True)
+        with Client(cluster.address) as client:
+            Variable("x", client).set(1)
+        committed = cluster.status(cluster.leader())["commit_index"]
+        cluster.restart(follower, wait=False)
+        assert status("--wait-healthy", "1m") == (0, "healthy", False)
+        assert cluster.status(follower)["applied_index"] >= committed
+
+        member = cluster.status(follower)
+        admin = Admin(cluster.address, secret=cluster.secret)
+        admin.remove_member(member["name"])
+        cluster.kill(follower)
+        admin.add_member("new", member["peer_address"])
+        assert "new has not joined" in raftcoord("status", "--wait-healthy", 0, address=cluster.address).err
+        for index in {0, 1, 2} - {follower}:
+            cluster.kill(index)
+        assert status("--wait-healthy", 0) == (3, "unavailable", True)
