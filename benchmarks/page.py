@@ -111,6 +111,7 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "http": (("http",), partial(_pairs, "median")),
     "go": (("go", "go-cpu", "go-sustained"), _side_by_side),
     "stored-keys": (("stored-keys",), partial(_pairs, "median")),
+    "work-queues": (("work-queues",), partial(_pairs, "median")),
     "celery": (("celery",), partial(_pairs, "median")),
     "objects": (("objects",), _objects),
     "noisy-neighbor": (("noisy-neighbor",), partial(_pairs, "p99 latency beside")),
