@@ -182,7 +182,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The queue {{ $labels.queue }} has items, but none was consumed for ten minutes."
+          summary: "The queue {{ $labels.queue }} has ready items, but none was consumed for ten minutes."
           description: >-
             Its workers have stopped or are busy with long tasks. `raftcoord top` shows the consumers. Dead letters can
             be requeued in `raftcoord ui`.
@@ -194,10 +194,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The queue {{ $labels.queue }} is stalled: its workers hold claims, but finish none."
+          summary: "The queue {{ $labels.queue }} is stalled: its workers take items, but finish none."
           description: >-
             Jobs hang or keep failing. Open the queue in `raftcoord ui` to see each job and its worker. If jobs normally
-            take this long, set the queue's `time_limit`. See "Stuck jobs" in the troubleshooting guide.
+            take this long, set a longer `time_limit` on the queue, with `deliveries_max` and a dead-letter queue. To stop
+            a hung Celery or Dramatiq task, use the framework's own time limit. See "Stuck jobs" in the troubleshooting guide.
       - alert: RaftcoordSchedulesLate
         expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_schedules_late_seconds) > 300
         for: 1m

@@ -122,7 +122,8 @@ class QueueState(Struct):
         bool,
         Meta(
             description="Workers hold claims, but have acknowledged nothing for a minute while items are "
-            "ready, or for 15 minutes while none is. A longer time limit replaces these times."
+            "ready, or for 15 minutes while none is. A longer time limit replaces these times. A connected "
+            "worker whose claim was revoked still counts, while items are ready and none was taken since."
         ),
     ]
     oldest_ready_ms: (

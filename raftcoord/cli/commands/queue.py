@@ -79,8 +79,9 @@ _maxsize_option: Final = click.option(
 _time_limit_option: Final = click.option(
     "--time-limit",
     type=Duration(),
-    help="How long any claim of this queue may last before its delivery fails; 0 means unlimited.  "
-    "[default: current setting]",
+    help="How long any claim of this queue may last before its delivery fails; 0 means unlimited. Set "
+    "--max-deliveries too, or an item that hangs reaches every worker in turn. For Celery and Dramatiq, "
+    "prefer the framework's own limit.  [default: current setting]",
 )
 
 _retry_options: Final = combine_options(  # the queue's policy for failed deliveries
@@ -243,8 +244,8 @@ def get(name: str, count: int | None, drain: bool, raw: bool, timeout: float, wa
     epilog=f"""\b
 Examples:
   raftcoord queue claim jobs -- ./work.sh
-  raftcoord queue claim jobs --max-deliveries 5 --dead-letters failed-jobs -- ./work.sh
-  while true; do raftcoord queue claim jobs --time-limit 10m -- ./work.sh; done
+  raftcoord queue claim jobs --time-limit 10m --max-deliveries 5 --dead-letters failed -- ./work.sh
+  while true; do raftcoord queue claim jobs -- ./work.sh; done
   raftcoord queue claim jobs --timeout 0 -- sh -c 'echo "$RAFTCOORD_QUEUE_ITEM"'
 
 {EXIT_CODES}""",

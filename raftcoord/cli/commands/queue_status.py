@@ -29,6 +29,12 @@ QUEUES_SCANNED_MAX: Final = 20_000  # to find a similar name, or the queues that
 _CLAIMS_SHOWN_MAX: Final = 5
 _ITEM_CHARS_MAX: Final = 80
 _CLAIM_COLUMNS: Final = ("fence", "worker", "age", "time left", "delivery", "item")
+_REVOKED_ADVICE: Final = (
+    "The workers' claims timed out or were taken back, and they have taken nothing since. Restart them."
+)
+_FRAMEWORK_ADVICE: Final = (
+    "For Celery and Dramatiq, prefer the framework's own time limit: it stops the task."
+)
 
 
 def suggest(*words: str) -> str:
@@ -157,6 +163,13 @@ def _facts(state: QueueStatus, options: OptionMap, dead: Queue[Any] | None) -> d
     return facts
 
 
+def _poison_limit(name: str, options: OptionMap) -> tuple[str, ...]:
+    """Return the options that a queue lacks for setting aside an item that keeps timing out."""
+    if options.deliveries_max:
+        return ()
+    return "--max-deliveries", "3", *(() if options.dead_letters else ("--dead-letters", f"{name}-dead"))
+
+
 def _next_steps(
     name: str, state: QueueStatus, options: OptionMap, claims: Sequence[ClaimedItem[Any]]
 ) -> dict[str, str]:
@@ -174,8 +187,14 @@ def _next_steps(
         else:
             steps["If the oldest claim hangs, end it and retry its item"] = suggest(*take_back)
             steps["Or set its item aside for an hour"] = suggest(*take_back, "--delay", "1h")
+    poison_limit = _poison_limit(name, options)
     if state.is_stalled and state.time_limit_s is None:
-        steps["End future claims that take too long"] = suggest("configure", name, "--time-limit", "10m")
+        limit = suggest("configure", name, "--time-limit", "10m", *poison_limit)
+        steps["End future claims that take too long"] = limit
+    elif state.time_limit_s is not None and poison_limit:
+        steps["Keep an item that hangs from reaching every worker"] = suggest(
+            "configure", name, *poison_limit
+        )
     if state.ready or state.delayed:
         steps["List the waiting items"] = suggest("items", name, "--ids", "--details", "--limit", "20")
     return steps
@@ -198,7 +217,8 @@ def status(name: str, as_json: bool) -> None:
     default name is program@host:pid-id.
 
     A queue is stalled if workers hold claims, but have acknowledged nothing for a minute while items are
-    ready, or for 15 minutes while none is. A longer --time-limit replaces these times.
+    ready, or for 15 minutes while none is. A longer --time-limit replaces these times. The queue stays
+    stalled if the claims time out, and their workers stay connected but leave the ready items.
 
     Exits with 1 if the queue does not exist.
     """
@@ -221,8 +241,8 @@ def status(name: str, as_json: bool) -> None:
     for purpose, command in _next_steps(name, state, options, claims).items():
         if command:
             echo(f"\n{purpose}:\n  {command}")
-    if state.is_stalled and claims:
-        echo(f"\n{restart_advice(claims[0])}")
+    if state.is_stalled:
+        echo(f"\n{restart_advice(claims[0]) if claims else _REVOKED_ADVICE}\n{_FRAMEWORK_ADVICE}")
 
 
 def restart_advice(claim: ClaimedItem[Any]) -> str:
@@ -230,6 +250,6 @@ def restart_advice(claim: ClaimedItem[Any]) -> str:
     default = default_name.PATTERN.fullmatch(worker_text(claim))
     where = f"process {default['pid']} on host {default['host']}" if default else worker_text(claim)
     return (
-        "Ending a claim stops a command run by `raftcoord queue claim`, but interrupts no other worker. "
-        f"If the worker stays hung, restart it: {where}."
+        "Ending a claim stops a command run by `raftcoord queue claim` and a `guard()` block, but interrupts "
+        f"no other worker. If the worker stays hung, restart it: {where}."
     )

@@ -73,7 +73,10 @@ const noQueues = () => empty("No queues", "A queue appears when a client puts an
 const filter = () => (isShown("queues") ? find("#queues input").value : "");
 let listedQueues = []; // the rows of the list's latest poll
 
-const stallText = (row) => `Its workers hold ${plural(row.in_flight, "item")}, and have finished none for ${duration(row.status.unfinished_s)}.`;
+const stallText = (row) =>
+  row.in_flight
+    ? `Its workers hold ${plural(row.in_flight, "item")}, and have finished none for ${duration(row.status.unfinished_s)}.`
+    : "Its workers' claims timed out or were taken back, and they have taken nothing since. Restart them.";
 const stallNotice = (row) =>
   make("p", { class: "notice bad" }, make("strong", {}, "Queue ", written(row.name), " is stalled. "), stallText(row), " ", nameButton(row, "Show the jobs"));
 
@@ -340,13 +343,15 @@ const stallAdvice = (row) =>
     "div",
     { class: "notice bad" },
     stallText(row),
-    " If the jobs below hang:",
-    make(
-      "ol",
-      {},
-      make("li", {}, "Take back each job. A delay, such as 1h, keeps it from blocking the next worker, and lets you cancel it."),
-      make("li", {}, "Restart its worker's process, or start another worker."),
-    ),
+    row.in_flight > 0 && [
+      " If the workers hang:",
+      make(
+        "ol",
+        {},
+        make("li", {}, "Take back each item. A delay, such as 1h, keeps it from blocking the next worker, and lets you cancel it."),
+        make("li", {}, "Restart its worker's process, or start another worker."),
+      ),
+    ],
   );
 
 function summary(row) {

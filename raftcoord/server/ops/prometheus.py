@@ -121,10 +121,10 @@ def _queue_families(observation: Observation) -> Iterator[Metric]:
     queues = observation.queues()
     for name, field, text in (
         ("items", "items", "Queue depth, for the queues listed in `metrics_queues`."),
-        ("idle_seconds", "idle_s", "Time since an item was last taken; 0 if the queue is empty or paused."),
+        ("idle_seconds", "idle_s", "Time since an item was last taken; 0 if paused, or if none is ready."),
         ("oldest_ready_seconds", "oldest_ready_s", "Age of the oldest ready item; 0 if there is none."),
         ("oldest_claim_seconds", "oldest_claim_s", "Age of the oldest claim; 0 if there is none."),
-        ("stalled", "is_stalled", "1 if workers hold claims but finish none; see `QueueStatus.is_stalled`."),
+        ("stalled", "is_stalled", "1 if workers take items but finish none; see `QueueStatus.is_stalled`."),
         ("paused", "is_paused", "1 if the queue is paused."),
     ):
         family = GaugeMetricFamily(f"{_PREFIX}queue_{name}", text, labels=["queue"])

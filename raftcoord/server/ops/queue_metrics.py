@@ -14,7 +14,7 @@ class QueueSample(NamedTuple):
     """One sample of a queue. An age is 0 if there is no such item or claim.
 
     Attributes:
-        idle_s: how long items have waited without any being taken; 0 if the queue is empty or paused.
+        idle_s: how long ready items have waited without any being taken; 0 while the queue is paused.
     """
 
     name: str
@@ -53,7 +53,8 @@ class WatchedQueues:
         is_paused = any(summary.is_paused for summary in summaries)
         progress = sum(takes), is_paused
         previous = self._last_progress.get(name)
-        if previous is None or previous[0] != progress or not items or is_paused:
+        has_ready = any(summary.ready for summary in summaries)
+        if previous is None or previous[0] != progress or not has_ready or is_paused:
             self._last_progress[name] = progress, now
         return QueueSample(
             name,

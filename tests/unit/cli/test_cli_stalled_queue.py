@@ -41,5 +41,9 @@ async def test_printed_commands_lead_from_top_to_hung_job_and_free_it(tmp_path, 
         await follow(status, "take too long")
         with pytest.raises(LockLost):
             await claim.ack()
+        status = await output_of(*root, "queue", "status", "my jobs")
+        assert status.startswith("Stalled: ")  # the worker has not come back
+        assert "Restart them" in status
+        assert re.search(r"max deliveries +3\ndead letters +0 in .?my jobs-dead", status)
         assert await jobs.get(0) == "next"
         assert (await jobs.status()).time_limit_s == 600

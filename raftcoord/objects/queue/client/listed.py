@@ -179,7 +179,8 @@ class QueueStatus(NamedTuple):
         idle_consumers: the number of `get` and `claim` calls that are waiting for an item.
         is_paused: see `Queue.pause`.
         is_stalled: workers hold claims, but have acknowledged nothing for a minute while items are ready, or
-            for 15 minutes while none is. A longer `time_limit` replaces these times.
+            for 15 minutes while none is. A longer `time_limit` replaces these times. A connected worker
+            whose claim was revoked still counts, while items are ready and no consumer has taken any since.
         oldest_ready_s: how long the oldest ready item has been in the queue. This is approximate, and too low
             if the leader has restarted since.
         oldest_claim_s: the age of the oldest claim.

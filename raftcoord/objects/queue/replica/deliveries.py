@@ -98,6 +98,7 @@ class QueueDeliveries(QueueServing):
         self.context.remove_hold(claim.session, fence)
         with self.changing_settings(queue):
             queue.revoked_fence = max(queue.revoked_fence, fence)
+        queue.last_revoked = claim.session, queue.take_count
         self._fail(queue, failures.revoked(self.context, queue.name, claim, cause), delay_ms)
 
     def _unclaim(self, session: Session, sequence: int, operation: Unclaim) -> Result:

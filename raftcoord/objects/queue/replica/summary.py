@@ -53,11 +53,24 @@ def _oldest_arrival_ms(queue: Queue) -> int | None:
     return queue.arrived_ms if firsts else None
 
 
+def _unfinished_since_ms(queue: Queue, context: Context, arrival_ms: int | None) -> int | None:
+    """Return since when workers have been occupied without finishing an item, or None if none is occupied."""
+    if queue.claims:
+        return queue.progress_ms
+    if arrival_ms is None or queue.last_revoked is None or queue.is_paused:
+        return None
+    # A time limit ends a hung worker's claim, but not its hang: it stays connected, and takes nothing more.
+    session, take_count = queue.last_revoked
+    is_hung = session in context.sessions and take_count == queue.take_count
+    return max(queue.progress_ms, arrival_ms) if is_hung else None
+
+
 def summarize(queue: Queue, context: Context) -> QueueSummary:
     """Return the response to `Summarize`."""
     oldest_fence = next(iter(queue.claims), None)
     claimed_ms = None if oldest_fence is None else context.revision_times.time_of_ms(oldest_fence)
-    unfinished_ms = context.ago_ms(queue.progress_ms) if queue.claims else None
+    arrival_ms = _oldest_arrival_ms(queue)
+    unfinished_ms = context.ago_ms(_unfinished_since_ms(queue, context, arrival_ms))
     patience_ms = max(
         STALLED_MS if queue.items.length else STALLED_ALONE_MS, queue.options.time_limit_ms or 0
     )
@@ -67,7 +80,7 @@ def summarize(queue: Queue, context: Context) -> QueueSummary:
         len(queue.claims),
         len(queue.getters),
         queue.is_paused,
-        context.ago_ms(_oldest_arrival_ms(queue)),
+        context.ago_ms(arrival_ms),
         context.ago_ms(claimed_ms),
         unfinished_ms,
         not queue.is_paused and (unfinished_ms or 0) >= patience_ms,
