@@ -38,12 +38,13 @@ async def test_printed_commands_lead_from_top_to_hung_job_and_free_it(tmp_path, 
         assert '"partition-0012"' in status
         assert f"process {os.getpid()} on host {socket.gethostname().partition('.')[0]}" in status
         assert "available again in 1 h" in await follow(status, "aside for an hour")
-        await follow(status, "take too long")
         with pytest.raises(LockLost):
             await claim.ack()
         status = await output_of(*root, "queue", "status", "my jobs")
         assert status.startswith("Stalled: ")  # the worker has not come back
         assert "Restart them" in status
+        await follow(status, "take too long")
+        status = await output_of(*root, "queue", "status", "my jobs")
         assert re.search(r"max deliveries +3\ndead letters +0 in .?my jobs-dead", status)
         assert await jobs.get(0) == "next"
         assert (await jobs.status()).time_limit_s == 600
