@@ -35,6 +35,7 @@ const (
 	cleanupTimeout = 10 * time.Second       // for releases and withdrawals, which outlive the caller's context
 	deadlineGrace  = 900 * time.Millisecond // how long past its deadline a call waits for its withdrawal
 	warnAfter      = 3 * time.Second        // longer than a failover
+	silentAfter    = 500 * time.Millisecond // an attempt that times out this late discards the idle connections
 	pauseMin       = 25 * time.Millisecond
 	pauseMax       = time.Second
 	pollMs         = 20_000 // the wait_ms of one request
@@ -55,6 +56,7 @@ type Config struct {
 	TLSConfig *tls.Config
 	// HTTPClient replaces the default client with its connection pool and connect timeouts, and excludes
 	// TLSConfig. Leave its Timeout at 0: requests may wait for 30 s. Redirects are never followed.
+	// A custom Transport needs a CloseIdleConnections method, which is called after a timeout.
 	HTTPClient *http.Client
 	// Logger reports failures that no call returns, such as a failed job. It defaults to log.Default().
 	Logger *log.Logger
@@ -69,6 +71,7 @@ type Client struct {
 
 	grace      time.Duration // deadlineGrace, except in tests
 	isInOutage atomic.Bool   // a withdrawal has outlasted its grace, and no call has succeeded since
+	wasTrusted atomic.Bool   // a gateway has responded, so the TLS configuration is right
 }
 
 // New validates the configuration. It does not connect.
@@ -160,12 +163,18 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 	failure := &Error{Route: r.route, isTemporary: true}
 	// Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
 	first := c.gateway.Load()
-	gateway := first
+	gateway, untrusted := first, 0
 	// The clock is checked too: after a process pause, the context's timer may not have fired yet.
 	for pause := pauseMin; limited.Err() == nil && time.Since(started) < retryFor; {
 		failure = c.attempt(limited, gateway, r, out)
 		if failure != nil && r.isPending && refusesNumbering(failure) {
 			failure.isTemporary = true // only a newer gateway can tell the outcome
+		}
+		if failure != nil && failure.isUntrusted {
+			untrusted++
+			failure.isTemporary = untrusted < len(c.config.URLs) || c.awaitsCertificate(r)
+		} else {
+			untrusted = 0
 		}
 		if gateway != first && (failure == nil || !failure.isTemporary) {
 			c.gateway.Store(gateway)
@@ -202,6 +211,12 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 	return failure
 }
 
+// awaitsCertificate reports whether r is retried although no gateway's certificate is trusted. A certificate
+// that was trusted before has probably expired, and waits and renewals outlast its replacement.
+func (c *Client) awaitsCertificate(r *request) bool {
+	return c.wasTrusted.Load() && (r.wait() > 0 || r.route == "lease/renew")
+}
+
 // limit shortens a duration of an urgent request, so that one hung gateway cannot use up all the time.
 func (r *request) limit(ctx context.Context, duration time.Duration) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok && r.isUrgent {
@@ -235,8 +250,14 @@ func (c *Client) attempt(ctx context.Context, gateway uint32, r *request, out an
 	r.sentAt = time.Now()
 	response, err := c.config.HTTPClient.Do(message)
 	if err != nil {
+		// When a load balancer or NAT gateway fails over, all pooled connections go silent together, and
+		// trying them one by one would outlast a lease. A caller's short deadline is no sign of that.
+		if ctx.Err() == context.DeadlineExceeded && (r.isUrgent || time.Since(r.sentAt) > r.wait()+silentAfter) {
+			c.config.HTTPClient.CloseIdleConnections()
+		}
 		return networkError(r.route, err)
 	}
+	c.wasTrusted.Store(true)
 	defer response.Body.Close()
 	data, err := io.ReadAll(response.Body)
 	if err == nil && response.StatusCode != http.StatusOK {

@@ -52,6 +52,7 @@ type Error struct {
 	RetryAfter time.Duration
 
 	isTemporary bool
+	isUntrusted bool // the gateway's certificate was rejected
 	isLeaseFull bool // the lease can never write again
 	cause       error
 }
@@ -118,7 +119,8 @@ func networkError(route string, err error) *Error {
 		Code:           ErrUnavailable,
 		Message:        err.Error(),
 		MayHaveApplied: !isDial && !isUntrusted,
-		isTemporary:    !isUntrusted,
+		isTemporary:    true,
+		isUntrusted:    isUntrusted,
 	}
 }
 

@@ -58,6 +58,7 @@ func (w *watchdog) guard(client *http.Client, url string, r *request, abort cont
 func (w *watchdog) run(client *http.Client, url string) {
 	for time.Sleep(probeInterval); w.keepRunning(); time.Sleep(probeInterval) {
 		if hangs(client, url) {
+			client.CloseIdleConnections() // or the next probe may take another silent connection
 			w.mutex.Lock()
 			for _, abort := range w.waits {
 				abort()
