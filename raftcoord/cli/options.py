@@ -15,6 +15,7 @@ from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
 from raftcoord.client.timeouts import parse_timeout
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
+from raftcoord.runtime.units import parse_value
 
 CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
@@ -44,6 +45,18 @@ class Duration(_SecondsType):
         if seconds is None:
             self.fail("use --wait to wait indefinitely", param, ctx)
         return seconds
+
+
+class Size(click.IntRange):
+    """A size parameter: a number of bytes, or a string such as 500kB or 2Gi."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and value.rstrip()[-1:].isalpha():
+            try:
+                value = parse_value("bytes", int, value)
+            except ValueError as error:
+                self.fail(str(error), param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class CommandWithValues(click.Command):

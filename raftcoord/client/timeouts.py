@@ -9,39 +9,18 @@ import contextlib
 import datetime
 import functools
 import math
-import re
 from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, TypeAlias
 
 from raftcoord.protocol.operation import TTL_MS_MAX
+from raftcoord.runtime.units import SECONDS_BY_UNIT, split_quantity
 
 Timeout: TypeAlias = float | int | str | datetime.timedelta | None
 
-_DURATION_PATTERN: Final = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*([a-zµ]*)\s*", re.IGNORECASE)
 _TIMEOUT_HINT: Final = (
     ": 0 does not wait, and None waits indefinitely"  # applies only to timeouts, not to other durations
 )
-_SECONDS_BY_UNIT: Final[dict[str, float]] = {
-    "": 1.0,
-    "us": 1e-6,
-    "µs": 1e-6,
-    "ms": 1e-3,
-    "s": 1.0,
-    "sec": 1.0,
-    "second": 1.0,
-    "seconds": 1.0,
-    "m": 60.0,
-    "min": 60.0,
-    "minute": 60.0,
-    "minutes": 60.0,
-    "h": 3600.0,
-    "hour": 3600.0,
-    "hours": 3600.0,
-    "d": 86400.0,
-    "day": 86400.0,
-    "days": 86400.0,
-}
 
 
 def parse_timeout(timeout: Timeout) -> float | None:
@@ -122,8 +101,7 @@ def parse_unused_ttl_ms(unused_ttl: Timeout) -> int | None:
 
 @functools.lru_cache(maxsize=64)  # most callers pass the same few constants on every call
 def _parse_text(text: str) -> float:
-    match = _DURATION_PATTERN.fullmatch(text)
-    unit = _SECONDS_BY_UNIT.get(match[2].lower()) if match else None
-    if match is None or unit is None:
+    parts = split_quantity(text, SECONDS_BY_UNIT)
+    if not parts:
         raise ValueError(f"{text!r} is not a duration; expected a value such as '200ms', '10s' or '2m'")
-    return float(match[1]) * unit
+    return sum(float(number) * factor for number, factor in parts)

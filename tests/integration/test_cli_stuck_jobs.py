@@ -120,3 +120,21 @@ def test_copy_from_and_its_export_keep_time_limit(cli, cluster, tmp_path):
     assert cli(*copy).code == 0
     status = json.loads(cli("queue", "status", "saved/jobs", "--json").out)
     assert (status["time_limit_s"], status["ready"]) == (90, 1)
+
+
+@pytest.mark.parametrize("key", [7, -7, 2**64 - 1])
+def test_key_option_finds_string_then_integer(cli, client, key):
+    jobs = Queue(f"numbered{key}", client=client)
+    jobs.put("integer", key=key)
+    jobs.put("string", key=str(key))
+    selection = jobs.name, "--key", key
+    for other in (f"0{key}", "9" * 20):
+        assert cli("queue", "cancel", jobs.name, "--key", other).code == 1
+    assert cli("queue", "cancel", *selection).code == 0
+    assert cli("queue", "reschedule", *selection, "--delay", 0).code == 0
+    claim = jobs.claim()
+    assert claim.value == "integer"
+    assert "too late: " in cli("queue", "cancel", *selection).err
+    claim.ack()
+    jobs.put("again", key=key)
+    assert (cli("queue", "cancel", *selection).code, jobs.qsize()) == (0, 0)

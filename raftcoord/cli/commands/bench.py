@@ -23,7 +23,7 @@ from rich.progress import Progress
 
 from raftcoord import Admin, aio
 from raftcoord.cli.operator import make_admin, make_async_clients, operator_options
-from raftcoord.cli.options import CONNECT_TIMEOUT_S, Duration
+from raftcoord.cli.options import CONNECT_TIMEOUT_S, Duration, Size
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
@@ -50,7 +50,7 @@ Examples:
 )
 @click.option(
     "--value-bytes",
-    type=click.IntRange(0, 1_000_000),
+    type=Size(0, 1_000_000),
     default=256,
     show_default=True,
     help="Size of each value.",

@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Any, Final
 
@@ -119,13 +120,20 @@ def _describe_item(item_id: str | None, key: str | None) -> str:
     return f"item with id {item_id}"
 
 
+def _possible_keys(key: str | None) -> list[str | int | None]:
+    """Return the keys that --key may mean, in order: listings show both "7" and 7 as `key 7`."""
+    if key is not None and re.fullmatch(r"0|-?[1-9][0-9]{0,19}", key) and -(2**63) <= int(key) < 2**64:
+        return [key, int(key)]
+    return [key]
+
+
 def _too_late(client: Client, name: str, item: str, key: str | None) -> CommandError:
     """Explain why an item was not found."""
     queue = Queue[Any](name, client=client)
     if not queue.status().exists:
         return CommandError(f"found no waiting {item}, because {missing_queue_text(client, name)}")
     for claim in () if key is None else queue.claimed():
-        if claim.item.key == key:
+        if claim.item.key in _possible_keys(key):
             return CommandError(
                 f"too late: {worker_text(claim)} is processing the {item}. To end its claim, run "
                 f"`{suggest('take-back', name, str(claim.fence), '--delay', '1h')}`, then try again"
@@ -156,7 +164,8 @@ def cancel(name: str, item_id: str | None, key: str | None) -> None:
     """
     item = _describe_item(item_id, key)
     with connected_client() as client:
-        if not Queue[Any](name, client=client).cancel(key=key, id=item_id):
+        queue = Queue[Any](name, client=client)
+        if not any(queue.cancel(key=each, id=item_id) for each in _possible_keys(key)):
             raise _too_late(client, name, item, key)
     echo_best_effort(f"Cancelled the {item}.")
 
@@ -181,7 +190,8 @@ def reschedule(name: str, item_id: str | None, key: str | None, delay: float) ->
     """
     item = _describe_item(item_id, key)
     with connected_client() as client:
-        if not Queue[Any](name, client=client).reschedule(delay, key=key, id=item_id):
+        queue = Queue[Any](name, client=client)
+        if not any(queue.reschedule(delay, key=each, id=item_id) for each in _possible_keys(key)):
             raise _too_late(client, name, item, key)
     echo_best_effort(f"Rescheduled the {item}. It joins the tail of the queue {_when_text(delay)}.")
 

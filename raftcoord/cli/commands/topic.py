@@ -13,6 +13,7 @@ from raftcoord.cli.options import (
     AliasedGroup,
     CommandWithValues,
     Duration,
+    Size,
     address_option,
     connected_client,
     python_spellings,
@@ -65,7 +66,7 @@ Examples:
 )
 @click.option(
     "--retain-bytes",
-    type=click.IntRange(min=1),
+    type=Size(min=1),
     metavar="BYTES",
     help=f"Maximum total size of retained messages.  [default: {RETENTION_BYTES}; only for a new topic]",
 )

@@ -174,7 +174,7 @@ def _format_duration(seconds: float) -> str:
     for unit_s, name in _UNITS:
         if seconds >= 2 * unit_s:
             return f"{int(seconds // unit_s)} {name}"
-    return "a second"
+    return "1 second"
 
 
 async def log_warnings(get_warnings: Callable[[], OperatorWarnings | None]) -> None:
