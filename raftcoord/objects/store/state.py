@@ -27,7 +27,8 @@ from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.wait_queue import Waiter
 from raftcoord.objects.latch import operations as latch
-from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.operations import Ack, Put
+from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.listing import names_in_order
 from raftcoord.objects.store.operations import (
@@ -213,6 +214,8 @@ class Store(ObjectKind[Any]):
 
     def _commit(self, session: Session, sequence: int, operation: Commit) -> Result:
         conditions, changes = operation.conditions, operation.changes
+        if not conditions and self._ack_in_bulk(session, changes):
+            return OK, [None] * len(changes)
         comparator = ValueComparator(self.context.version)
         for index, condition in enumerate(conditions):
             if not self._is_met(session, condition, comparator):
@@ -237,6 +240,14 @@ class Store(ObjectKind[Any]):
         if schedule is not None:
             schedules.record_legacy_run(schedule)
         return OK, results
+
+    def _ack_in_bulk(self, session: Session, changes: Sequence[Any]) -> bool:
+        """Try the fast path for a worker's batch of acknowledgements. Return whether it was applied."""
+        if set(map(type, changes)) != {Ack} or self.context.version < DEFERRED_WAKEUPS_SINCE:
+            return False
+        queues = self.context.kinds[Queues.tag]
+        assert isinstance(queues, Queues)
+        return queues.ack_all(session, changes)
 
     def _use_reserve(self, session: Session, sequence: int, operation: UseReserve) -> Result:
         write = operation.write

@@ -56,6 +56,29 @@ class QueueDeliveries(QueueServing):
         self._serve_and_drop(queue)
         return DONE
 
+    def ack_all(self, session: Session, acks: Sequence[Ack]) -> bool:
+        """Apply a transaction of acknowledgements faster than part by part, with the same result.
+
+        Return False, and change nothing, unless all are held claims of one queue without reserved keys.
+        """
+        name, holds = acks[0].name, session.holds
+        hold = self, name
+        fences = {ack.fence: None for ack in acks if ack.name == name and holds.get(ack.fence) == hold}
+        if len(fences) < len(acks) or (queue := self.table[name]).dedup:
+            return False
+        self.context.touch(queue)
+        claims = list(map(queue.claims.pop, fences))
+        for fence in fences:
+            del holds[fence]
+        self.context.grow(queue, -sum([claim.stored_bytes for claim in claims]))
+        if queue.time_limits:
+            for fence, claim in zip(fences, claims, strict=True):
+                queue.time_limits.discard((claim.deadline_ms, fence))
+            self.set_deadline(queue)
+        queue.progress_ms = self.context.now_ms
+        self._serve_and_drop(queue)
+        return True
+
     def _nack(self, session: Session, sequence: int, operation: Nack) -> Result:
         name = operation.name
         claim = self._end_claim(session, name, operation.fence)

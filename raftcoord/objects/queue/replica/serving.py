@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import islice
 from typing import Any, Final
 
 from raftcoord.machine.context import Context
@@ -30,12 +31,13 @@ from raftcoord.objects.queue.replica.groups import Groups
 from raftcoord.objects.queue.replica.items import (
     Claim,
     Loan,
+    TrackedItem,
     value_of,
 )
 from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.objects.queue.replica.storage import QueueStorage
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.protocol.operation import HOLDERS_MAX, RESULT_BYTES_MAX
 
 TOO_LARGE: Final[Result] = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
 
@@ -90,6 +92,36 @@ class QueueServing(QueueStorage):
             self.set_deadline(queue)
         self.context.grow(queue, claim.stored_bytes)
         return fence, claim
+
+    def grant_plain(self, index: int, queue: Queue, session: Session, sequence: int, count: int) -> list[Any]:
+        """Claim up to `count` items faster than `grant_claim` would, and return the payload of `ClaimMany`.
+
+        Return [], and change nothing, unless several bare values in consecutive positions are next.
+        """
+        if not queue.items.is_plain or queue.items.gaps:
+            return []
+        values: list[Any] = list(islice(queue.items, min(count, HOLDERS_MAX - len(queue.claims))))
+        if len(values) < 2 or set(map(type, values)) != {bytes} or sum(map(len, values)) > RESULT_BYTES_MAX:
+            return []
+        self.context.touch(queue)
+        fence, first = self.grant_claim(queue, session, sequence)
+        payload = [[index, each, value, 1, None] for each, value in enumerate(values, fence)]
+        overhead_bytes = first.stored_bytes - len(values.pop(0))
+        _, start = self.take(queue, len(values))
+        assert start is not None
+        queue.take_count += len(values) - 1
+        hold, number = session.holds[fence], first.number
+        for position, value in enumerate(values, start):
+            fence += 1
+            number += 1
+            session.holds[fence] = hold
+            content = tuple.__new__(TrackedItem, (value, 1, None))  # the constructor is written in Python
+            claim = queue.claims[fence] = Claim(session.id, sequence, number, content, (position, 0, 0))
+            if first.deadline_ms:
+                queue.set_claim_deadline(fence, claim, first.deadline_ms)
+        self.context.number, queue.last_number = fence, number
+        self.context.grow(queue, sum(map(len, values)) + len(values) * overhead_bytes)
+        return payload
 
     # Waiters.
 
