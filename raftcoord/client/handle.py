@@ -124,14 +124,8 @@ class Handle:
 
         Options with their default value are left out, so that a release that lacks them can load the pickle.
         """
-        defaults = _defaults_of(kind)
-        options = {
-            name: value
-            for name, value in self._options().items()
-            if name not in defaults or type(value) is not type(defaults[name]) or value != defaults[name]
-        }
         _, client_args = self._client.__reduce__()
-        return kind, options, *client_args
+        return kind, without_defaults(kind, self._options()), *client_args
 
     def _options(self) -> dict[str, Any]:
         """Return the constructor arguments, except the client, that recreate this handle."""
@@ -304,13 +298,34 @@ def each_of(values: Iterable[_T]) -> Iterator[_T]:
 
 @functools.lru_cache
 def _defaults_of(kind: type) -> dict[str, Any]:
-    """Return the default values of a class's constructor arguments."""
-    parameters = inspect.signature(kind).parameters
-    return {name: each.default for name, each in parameters.items() if each.default is not each.empty}
+    """Return the default values of a class's constructor arguments, and of the options that it inherits."""
+    own = inspect.signature(kind).parameters
+    defaults: dict[str, Any] = {}
+    forwards_options = any(each.kind is each.VAR_KEYWORD for each in own.values())
+    for base in reversed(kind.__mro__[1:]):
+        if inspect.isfunction(constructor := vars(base).get("__init__")):
+            defaults |= {
+                name: each.default for name, each in inspect.signature(constructor).parameters.items()
+            }
+    if forwards_options:  # it may have defaults that its signature does not show
+        defaults = {name: None for name, default in defaults.items() if default is None}
+    defaults |= {name: each.default for name, each in own.items()}
+    return {name: default for name, default in defaults.items() if default is not inspect.Parameter.empty}
+
+
+def without_defaults(kind: type, options: dict[str, Any]) -> dict[str, Any]:
+    """Drop the options that are not set. A subclass with its own constructor may not accept them."""
+    defaults = _defaults_of(kind)
+    return {
+        name: value
+        for name, value in options.items()
+        if name not in defaults or type(value) is not type(defaults[name]) or value != defaults[name]
+    }
 
 
 def _restore(kind: type[Handle], options: dict[str, Any], *client_args: Any) -> Handle:
-    return kind(client=client_for_address(*client_args), **options)
+    # Up to 0.6.0, a subclass's pickle contained options that were not set.
+    return kind(client=client_for_address(*client_args), **without_defaults(kind, options))
 
 
 def accepts_name_first(constructor: Callable[..., None]) -> Callable[..., None]:

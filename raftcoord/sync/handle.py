@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self
 from raftcoord.client import green
 from raftcoord.client.batches import PackedItems, pack_items
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.handle import Handle, full_name, missing_attribute_error, reject_misplaced_client
+from raftcoord.client.handle import (
+    Handle,
+    full_name,
+    missing_attribute_error,
+    reject_misplaced_client,
+    without_defaults,
+)
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import Stored
 from raftcoord.protocol.values import Name
@@ -71,7 +77,7 @@ async def _wait_for(aio: Any) -> None:
 
 
 def _restore(kind: Any, options: dict[str, Any], *client_args: Any) -> Any:
-    return kind(client=client_for_address(*client_args), **options)
+    return kind(client=client_for_address(*client_args), **without_defaults(kind, options))
 
 
 def given_or_current(client: SyncClientBase | None, **others: object) -> SyncClientBase:
