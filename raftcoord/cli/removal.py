@@ -3,22 +3,26 @@
 Invariants:
   1. Unless forced, a deletion never takes an ephemeral variable, a lease or a latch from a live client. The
      state machine checks this, because an object can be acquired after it was listed.
+  2. Unless forced, a latch that is counting is kept, because it would restart and never open. A read just
+     before the deletion checks this: a finished latch cannot count again until it is deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
+from itertools import compress
 from typing import Any, Final, Literal
 
 from raftcoord import ObjectInfo, aio
+from raftcoord.objects.latch.operations import Left
 from raftcoord.objects.store.operations import DeleteIdle, Find, find_entry
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol.errors import Code, exception_for
 from raftcoord.protocol.operation import Operation
 
 _BATCH_SIZE: Final = 200
-_ATTEMPTS_MAX: Final = 20  # a variable that changes during every attempt counts as in use
+_ATTEMPTS_MAX: Final = 20  # an object that changes during every attempt counts as in use
 _DELETE: Final[dict[str, Callable[[Any, aio.Client], Awaitable[Any]]]] = {
     "variable": lambda name, client: aio.Variable(name, client=client).delete(),
     "queue": lambda name, client: aio.Queue(name, client=client).close(),
@@ -41,6 +45,29 @@ def is_in_use(info: ObjectInfo) -> bool:
     return info.kind in _GUARDED and bool(info.holders or (info.waiting and info.kind != "variable"))
 
 
+async def split_counting_latches(
+    infos: Sequence[ObjectInfo], client: aio.Client
+) -> tuple[list[ObjectInfo], list[ObjectInfo]]:
+    """Return the latches that have been counted down but are not open yet, and the other objects."""
+    latches = [info for info in infos if info.kind == "latch"]
+    counting = dict.fromkeys(
+        compress(latches, await _in_batches(latches, lambda info: _is_counting(info, client)))
+    )
+    return list(counting), [info for info in infos if info.kind != "latch" or info not in counting]
+
+
+async def _is_counting(latch: ObjectInfo, client: aio.Client) -> bool:
+    key, initial_count = client.key_of(latch.name), 1
+    for _ in range(_ATTEMPTS_MAX):
+        code, payload = await client.request(Left(key, initial_count), None)
+        if not code:
+            return bool(0 < payload < initial_count)
+        if code != Code.CONFLICT:
+            raise exception_for(code, f"cannot read latch {latch.name!r:.200}: {payload}")
+        [initial_count] = payload  # a listing does not include it
+    return True
+
+
 def needs_upgrade(info: ObjectInfo, client: aio.Client) -> bool:
     """Whether the cluster version is too old to delete the object only while it is idle."""
     return info.kind in ("semaphore", "latch") and client._is_unsupported(DeleteIdle)
@@ -54,17 +81,24 @@ async def delete_all(
     Args:
         forced: the kinds to delete even while they are in use.
     """
-    gone: list[bool] = []
+    return await _in_batches(infos, lambda info: _delete(info, client, force=info.kind in forced))
+
+
+async def _in_batches(
+    infos: Sequence[ObjectInfo], call: Callable[[ObjectInfo], Awaitable[bool]]
+) -> list[bool]:
+    results: list[bool] = []
     for start in range(0, len(infos), _BATCH_SIZE):
-        batch = infos[start : start + _BATCH_SIZE]
-        gone += await asyncio.gather(*(_delete(info, client, force=info.kind in forced) for info in batch))
-    return gone
+        results += await asyncio.gather(*map(call, infos[start : start + _BATCH_SIZE]))
+    return results
 
 
 async def _delete(info: ObjectInfo, client: aio.Client, *, force: bool) -> bool:
     if force or info.kind not in _GUARDED:
         await _DELETE[info.kind](info.name, client)
         return True
+    if info.kind == "latch" and await _is_counting(info, client):
+        return False
     key = client.key_of(info.name)
 
     async def send(operation: Operation[Any]) -> Any:

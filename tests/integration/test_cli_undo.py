@@ -37,6 +37,19 @@ def test_cli_rm_keeps_and_reports_objects_in_use(cli, client, monkeypatch):
         assert cli("rm", "team/busy", "--yes").code == 1
 
 
+def test_cli_rm_keeps_counting_latch(cli, client, monkeypatch):
+    parts = Latch(3, "import/parts", client)
+    parts.count_down(2)
+    assert "kept 1 latch: in use" in cli("rm", "--prefix", "import/").err
+    assert cli("rm", "import/parts", "--yes").code == 1
+    assert parts.count_down() == 0
+    monkeypatch.setattr("click.confirm", lambda *_, **__: (parts.delete(), parts.count_down()))
+    assert cli("rm", "import/parts").code == 1  # it started again during the prompt
+    assert cli("rm", "import/parts", "--yes", "--force").out == "deleted 1 latch\n"
+    parts.count_down(3)
+    assert cli("rm", "import/parts", "--yes").out == "deleted 1 latch\n"
+
+
 def test_cli_rm_deletes_named_ephemeral_variable_with_warning(cli, client):
     variable = Variable("flags/draining", client)
     variable.set(1, ephemeral=True)

@@ -20,7 +20,13 @@ from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_client, operator_options
 from raftcoord.cli.options import CONNECT_TIMEOUT_S, address_option, cluster_addresses, connected_client
 from raftcoord.cli.output import echo, echo_best_effort
-from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
+from raftcoord.cli.removal import (
+    DELETABLE_KINDS,
+    delete_all,
+    is_in_use,
+    needs_upgrade,
+    split_counting_latches,
+)
 from raftcoord.client.client_info import client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.console.rows import clients_text, object_row
@@ -113,9 +119,9 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
     Deletes variables, queues, topics, events, schedules, semaphores and latches, after asking for
     confirmation. Locks, barriers and rate limits are not affected.
 
-    Semaphores with a lease and latches with a waiter are kept and reported. So are the service registrations,
-    election values and other ephemeral variables under a --prefix. Exits with 1 if nothing matches, or if the
-    object NAME was kept.
+    Semaphores with a lease, and latches that are counting or have a waiter, are kept and reported. So are the
+    service registrations, election values and other ephemeral variables under a --prefix. Exits with 1 if
+    nothing matches, or if the object NAME was kept.
 
     `raftcoord copy-from` restores deleted variables and queues from a backup, but no other objects.
     """
@@ -139,6 +145,7 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
         chosen: list[ObjectInfo] = []
         in_use: list[ObjectInfo] = []
         unsupported: list[ObjectInfo] = []
+        counting, infos = ([], infos) if force else client.run(split_counting_latches(infos, client.aio))
         for info in infos:
             if info.kind not in forced and is_in_use(info):
                 in_use.append(info)
@@ -158,6 +165,7 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
             sys.stderr,
         )
     _report_kept(in_use, "in use; stop the clients first, or pass --force")
+    _report_kept(counting, "in use, still counting; wait for the count to reach 0, or pass --force")
     _report_kept(
         unsupported, "a safe delete needs cluster version 6; run `raftcoord upgrade`, or pass --force"
     )
