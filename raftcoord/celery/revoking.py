@@ -4,17 +4,24 @@ Workers remember a revoked id for only three hours, and no worker sees a delayed
 caller of `revoke` looks for the task in every queue, by the key that `messages.put_options` gave it.
 
 Invariants:
-  1. A revoked delayed task is cancelled, unless its revocation needs a worker: to end a chord, to send an
-     `rpc://` reply, or to run a `task_revoked` handler. Such a task is delivered early, and a worker discards
-     it as on Redis.
-  2. Before cluster version 6, tasks have no keys, and `revoke` only notifies the workers.
+  1. A revoked delayed task is cancelled. If a worker is running, a revocation notice takes the task's place,
+     so that the worker sends its `task_revoked` signal and event.
+  2. A notice is the task's message with an expiry in the past. So no worker of any release runs it, even if
+     the worker has missed the command.
+  3. A task whose revocation needs a worker is delivered early instead, and a worker discards it as on Redis:
+     to end a chord, to send an `rpc://` reply, to run a `task_revoked` handler that the caller knows of, or
+     because the command is only for some workers.
+  4. Before cluster version 6, tasks have no keys, and `revoke` only notifies the workers.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import inspect
 from collections.abc import Callable
+from itertools import compress
 from typing import Any, Final
 
 from celery import signals
@@ -22,18 +29,21 @@ from celery.backends.rpc import RPCBackend
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import maybe_list
 
-from raftcoord import AccessDenied, aio
+from raftcoord import AccessDenied, RaftcoordError, aio
 from raftcoord.brokers.clients import raise_outages_as
 from raftcoord.celery import control, quota
-from raftcoord.celery.messages import can_cancel, fits_in_key, task_key
+from raftcoord.celery.messages import can_cancel, decode_message, encode_message, fits_in_key, task_key
 from raftcoord.celery.outages import outlast
-from raftcoord.celery.routing import QUEUES
+from raftcoord.celery.routing import QUEUES, iter_bindings
 from raftcoord.client.logs import get_logger
 
 logger = get_logger(__name__)
 
 _EARLY_DELAY_S: Final = 1.0  # lets the command reach the workers before the task does
 _IDS_IN_FLIGHT_MAX: Final = 100
+_READ_DELAY_S: Final = 10.0  # tasks are rescheduled to this delay in order to be read, for half that time
+_NOTICE_HEADER: Final = "raftcoord_revoked"
+_LONG_AGO: Final = "2000-01-01T00:00:00+00:00"
 
 
 def broadcast(
@@ -43,25 +53,49 @@ def broadcast(
     replies = send(commands, command, arguments, *args, **kwargs)
     if command in ("revoke", "terminate"):
         task_ids = maybe_list({**(arguments or {}), **kwargs}.get("task_id")) or ()
-        with commands.app.connection_or_acquire(kwargs.get("connection")) as connection:
+        given = inspect.signature(send).bind(commands, command, arguments, *args, **kwargs).arguments
+        is_targeted = bool(given.get("destination") or (given.get("pattern") and given.get("matcher")))
+        with commands.app.connection_or_acquire(given.get("connection")) as connection:
             if connection.transport.driver_type == "raftcoord":
                 connection.connect()
                 client = connection.transport.raftcoord
                 try:
-                    _revoke_delayed(commands.app, client, list(filter(fits_in_key, task_ids)))
+                    _revoke_delayed(
+                        commands.app, client, list(filter(fits_in_key, task_ids)), is_targeted=is_targeted
+                    )
                 except AccessDenied as error:  # a token may permit only remote control
                     logger.warning("delayed_tasks_not_cancelled error=%r", error)
     return replies
 
 
-def _revoke_delayed(app: Any, client: Any, task_ids: list[str]) -> None:
+def expire_unless_notice(maybe_expire: Callable[[Any], Any], request: Any) -> Any:
+    """Wrap `Request.maybe_expire`, so that a worker reports a notice as revoked, and not as expired."""
+    is_expired = maybe_expire(request)  # which also revokes the task
+    return is_expired and _NOTICE_HEADER not in request.request_dict
+
+
+def _revoke_delayed(app: Any, client: Any, task_ids: list[str], *, is_targeted: bool) -> None:
     if not can_cancel(client):
         return
     needs_worker = isinstance(app.backend, RPCBackend) or bool(signals.task_revoked.receivers)
 
+    @functools.cache
+    def is_any_worker_running() -> bool:
+        with contextlib.suppress(AccessDenied):
+            return any(iter_bindings(client, app.control.mailbox.exchange.name))
+        return False
+
     def revoke_in(name: str, batch: list[str]) -> list[str]:
         queue = aio.Queue[Any](name, client=client.aio)
-        cancelled: list[str] = client.run(_revoke_all(queue, batch, needs_worker=needs_worker))
+        # A busy worker may have no call on the queue, and a worker without remote control has no binding.
+        has_worker = is_any_worker_running() or client.run(_has_consumer(queue))
+        cancelled: list[str] = []
+        if needs_worker or (has_worker and is_targeted):
+            client.run(_reschedule(queue, batch, _EARLY_DELAY_S))
+        else:
+            cancelled = client.run(_cancel(queue, batch, leaves_notices=has_worker))
+        members = [task_key(each, is_group_member=True) for each in batch if each not in cancelled]
+        client.run(_reschedule(queue, members, _EARLY_DELAY_S))
         return cancelled
 
     with raise_outages_as(OperationalError), quota.control_writes():
@@ -78,17 +112,51 @@ def _task_queues(client: Any) -> list[str]:
     return [name for name in names if not control.is_control_queue(name)]
 
 
-async def _revoke_all(queue: aio.Queue[Any], task_ids: list[str], *, needs_worker: bool) -> list[str]:
-    """Revoke the tasks that wait in one queue (invariant 1). Return the ids of those that were cancelled."""
+async def _has_consumer(queue: aio.Queue[Any]) -> bool:
+    status = await queue.status()
+    return bool(status.idle_consumers or status.claimed)
 
-    async def revoke(task_id: str) -> bool:
-        key = task_key(task_id, is_group_member=False)
-        if needs_worker:
-            await queue.reschedule(_EARLY_DELAY_S, key=key)
-        elif await queue.cancel(key=key):
-            return True
-        await queue.reschedule(_EARLY_DELAY_S, key=task_key(task_id, is_group_member=True))
-        return False
 
-    outcomes = await asyncio.gather(*map(revoke, task_ids))
-    return [task_id for task_id, is_cancelled in zip(task_ids, outcomes, strict=True) if is_cancelled]
+async def _reschedule(queue: aio.Queue[Any], keys: list[str], delay_s: float) -> list[str]:
+    """Give tasks a new delay. Return the keys that are in the queue."""
+    return list(compress(keys, await asyncio.gather(*(queue.reschedule(delay_s, key=key) for key in keys))))
+
+
+async def _cancel(queue: aio.Queue[Any], task_ids: list[str], *, leaves_notices: bool) -> list[str]:
+    """Cancel the tasks that are not in a group, whose keys are their ids. Return the cancelled ids."""
+    items: dict[Any, Any] = {}
+    if leaves_notices:
+        # An item cannot be read by its key. This moves it to the start of the listing of delayed items.
+        task_ids = await _reschedule(queue, task_ids, _READ_DELAY_S)
+        items = await _read_due_soon(queue, set(task_ids)) if task_ids else {}
+
+    async def cancel(task_id: str) -> bool:
+        is_cancelled = await queue.cancel(key=task_id)
+        if is_cancelled and leaves_notices:
+            try:
+                await queue.put(_notice_of(items[task_id].value), 0, priority=items[task_id].priority)
+            except (KeyError, ValueError, RaftcoordError) as error:  # the task is revoked all the same
+                logger.warning("revocation_not_delivered queue=%r error=%r", queue.name, error)
+        return is_cancelled
+
+    return list(compress(task_ids, await asyncio.gather(*map(cancel, task_ids))))
+
+
+async def _read_due_soon(queue: aio.Queue[Any], keys: set[str]) -> dict[Any, Any]:
+    """Return rescheduled items by key. Give up while there is still time to cancel them."""
+    items: dict[Any, Any] = {}
+    with contextlib.suppress(TimeoutError, RaftcoordError):
+        async with asyncio.timeout(_READ_DELAY_S / 2):
+            async for item in queue.items(delayed=True):
+                if item.key in keys:
+                    items[item.key] = item
+                if len(items) == len(keys) or (item.due_in_s or 0) > 2 * _READ_DELAY_S:
+                    break
+    return items
+
+
+def _notice_of(item: Any) -> list[Any]:
+    """Return the queue item that reports a task's revocation (invariant 2)."""
+    payload = decode_message(item)
+    payload["headers"] |= {"expires": _LONG_AGO, _NOTICE_HEADER: True}
+    return encode_message(payload)

@@ -20,6 +20,7 @@ from raftcoord import ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, BrokerConfig, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import events, main_loop, time_limits
 from raftcoord.celery.messages import decode_message, is_task
+from raftcoord.celery.revoking import expire_unless_notice
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
 from raftcoord.celery.transport import Transport
@@ -33,6 +34,7 @@ logger = get_logger(__name__)
 
 _send_hello: Final = Mingle.send_hello
 _connection_info: Final = Connection.info
+_maybe_expire: Final = Request.maybe_expire
 _process_destructor: Final = prefork.process_destructor
 
 LISTED_MAX: Final = 1000  # delayed tasks per reply
@@ -47,6 +49,7 @@ def prepare(app: Any) -> None:
     events.worker_exchanges.add(app.conf.event_exchange)
     prefork.process_destructor = _end_pool_process
     Connection.info = _redacted_connection_info
+    Request.maybe_expire = lambda request: expire_unless_notice(_maybe_expire, request)
     Mingle.send_hello = _send_hello_that_fits
     # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}

@@ -49,6 +49,13 @@ def make_app(url):
 
 app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
 
+if "REPORTS_REVOKED" in os.environ:
+
+    @signals.task_revoked.connect
+    def report_revoked(request, expired, **_):
+        with (FILES / "runs").open("a") as runs:
+            runs.write(f"revoked:{request.args[0]}:{expired}\n")
+
 
 @pytest.fixture
 def shop(cluster):
@@ -232,6 +239,29 @@ def test_celery_worker_sees_revoked_delayed_task_if_app_has_handler(shop, tmp_pa
             assert eventually(lambda: "Discarding revoked task" in (tmp_path / "log").read_text())
     finally:
         signals.task_revoked.disconnect(on_revoked)
+
+
+def test_celery_worker_reports_revoked_delayed_task_even_if_it_missed_the_command(shop, tmp_path):
+    do = shop.tasks["do"]
+    with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1"):
+        assert eventually(lambda: shop.control.ping(["w@test"]))
+        do.apply_async(["a"], countdown=3600).revoke()
+        assert eventually(lambda: runs_in(tmp_path) and queue_of(shop).unfinished() == 0)
+        queue_of(shop).pause()
+        do.apply_async(["b"], countdown=3600).revoke()
+    with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1"):
+        queue_of(shop).resume()
+        assert eventually(lambda: len(runs_in(tmp_path)) == 2 and queue_of(shop).unfinished() == 0)
+    assert runs_in(tmp_path) == ["revoked:a:False", "revoked:b:False"]
+
+
+def test_celery_revoke_of_delayed_task_respects_destination(shop, tmp_path):
+    with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1"):
+        assert eventually(lambda: shop.control.ping(["w@test"]))
+        for node, countdown in (("w@test", 3600), ("other@test", 2)):
+            shop.control.revoke(shop.send_task("do", [node], countdown=countdown).id, destination=[node])
+        assert eventually(lambda: len(runs_in(tmp_path)) == 2)
+    assert sorted(runs_in(tmp_path)) == ["other@test", "revoked:w@test:False"]
 
 
 def test_celery_revoke_leaves_delayed_task_before_cluster_version_6(shop, monkeypatch):
