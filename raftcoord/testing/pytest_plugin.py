@@ -1,7 +1,7 @@
 """The pytest plugin, which provides raftcoord's fixtures.
 
 pytest loads this module in every run where raftcoord is installed, so it imports almost nothing and does no
-work until a test uses a fixture.
+work until a test uses a fixture, or the run has `--raftcoord-cluster`.
 """
 
 from __future__ import annotations
@@ -21,60 +21,83 @@ if TYPE_CHECKING:
     from raftcoord import Client
     from raftcoord.local.local_cluster import LocalCluster
     from raftcoord.testing.chaos.run import Chaos
+    from raftcoord.testing.environment import EarlyCluster
 
 _CHAOS: Final = "raftcoord_chaos"
 _MARK: Final = "raftcoord_seeds"
 _ONE_RUN: Final = "raftcoord.testing.chaos.one_run"  # imported only in test interpreters
+_ONE_TEST: Final = "raftcoord.testing.chaos.one_test"  # likewise, and before pytest starts there
+_EARLY_CLUSTER: Final[pytest.StashKey[EarlyCluster]] = pytest.StashKey()
 
 
 class ChaosWarning(UserWarning):
     """A `raftcoord_chaos` test has passed, but may not have tested anything."""
 
 
+class IsolationWarning(UserWarning):
+    """A `raftcoord_env` test can reach a cluster other than the test cluster."""
+
+
 @pytest.fixture(scope="session")
-def raftcoord_cluster() -> Iterator[LocalCluster]:
+def raftcoord_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
     """A three-replica `LocalCluster` on loopback, shared by the whole test session."""
     from raftcoord.local.local_cluster import LocalCluster
 
+    if (early := pytestconfig.stash.get(_EARLY_CLUSTER, None)) is not None:
+        yield early.cluster
+        return
     with LocalCluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
-def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
+def raftcoord_client(raftcoord_cluster: LocalCluster, pytestconfig: pytest.Config) -> Iterator[Client]:
     """A new client with a unique namespace for each test. Replicas that earlier tests stopped are restarted.
 
     To access the test's objects from another client, pass the same namespace:
     `Client(raftcoord_client.address, namespace=raftcoord_client.namespace)`.
+
+    With `--raftcoord-cluster`, all tests share one namespace, and each test's new objects are deleted.
     """
     import uuid
 
     from raftcoord import Client
 
     raftcoord_cluster.heal()
+    early = pytestconfig.stash.get(_EARLY_CLUSTER, None)
+    if early is not None and early.cluster is raftcoord_cluster:  # a project may override that fixture
+        with early.client_for_test() as client:
+            yield client
+        return
     with Client(raftcoord_cluster.address, namespace=f"test-{uuid.uuid4().hex}", token="") as client:
         yield client
 
 
 @pytest.fixture
-def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+def raftcoord_env(
+    raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> Iterator[Client]:
     """`raftcoord_client`, with its address and namespace exported as RAFTCOORD_ADDRESS and
     RAFTCOORD_NAMESPACE.
 
     Clients that the code under test opens, also in subprocesses, then see only this test's objects.
     """
-    from raftcoord.client.client import client_for_address
+    from raftcoord.testing.environment import export, other_clusters
 
+    for address in other_clusters(raftcoord_client):
+        request.node.warn(
+            IsolationWarning(
+                f"objects created before this test, such as at import, use the cluster at {address} "
+                "and not the test cluster. Run pytest with --raftcoord-cluster, and do not set "
+                "RAFTCOORD_ADDRESS in conftest.py or the application"
+            )
+        )
     assert raftcoord_client.namespace is not None
-    monkeypatch.setenv("RAFTCOORD_ADDRESS", raftcoord_client.address)
-    monkeypatch.setenv("RAFTCOORD_NAMESPACE", raftcoord_client.namespace)
-    for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):  # meant for another cluster
-        monkeypatch.delenv(name, raising=False)
-    # Each namespace has its own client for asyncio objects, whose sockets would stay open until pytest exits.
-    shared: Any = client_for_address(raftcoord_client.address, raftcoord_client.namespace)
-    shared._cores.always_borrows = True
+    shared = export(monkeypatch, raftcoord_client.address, raftcoord_client.namespace)
     yield raftcoord_client
-    raftcoord_client.run(shared.close())
+    early = request.config.stash.get(_EARLY_CLUSTER, None)
+    if early is None or early.namespace != shared.namespace:  # module-level objects keep using it
+        raftcoord_client.run(shared.close())
 
 
 @pytest.fixture
@@ -98,8 +121,13 @@ def _parse_fault(text: str) -> str:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the command-line options for `raftcoord_chaos`."""
+    """Add the command-line options."""
     group = parser.getgroup("raftcoord")
+    group.addoption(
+        "--raftcoord-cluster",
+        action="store_true",
+        help="start the test cluster before collection, so that module-level objects use it",
+    )
     group.addoption("--raftcoord-seed", type=int, metavar="N", help=f"run {_CHAOS} tests with only this seed")
     group.addoption(
         "--raftcoord-seeds",
@@ -116,8 +144,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Apply `--raftcoord-cluster` before a conftest file or another plugin imports the application."""
+    if early_config.known_args_namespace.raftcoord_cluster:
+        _start_early_cluster(early_config)
+
+
+def _start_early_cluster(config: pytest.Config) -> None:
+    if _EARLY_CLUSTER not in config.stash and _ONE_TEST not in sys.modules:  # which simulates its cluster
+        from raftcoord.testing.environment import EarlyCluster
+
+        cleanup = contextlib.ExitStack()
+        config.add_cleanup(cleanup.close)
+        config.stash[_EARLY_CLUSTER] = EarlyCluster(cleanup)
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the `raftcoord_seeds` marker."""
+    """Register the `raftcoord_seeds` marker, and start the cluster if a conftest file loaded this plugin."""
+    if config.getoption("--raftcoord-cluster"):
+        _start_early_cluster(config)
     config.addinivalue_line("markers", f"{_MARK}(count): the number of seeds for a {_CHAOS} test")
 
 

@@ -150,7 +150,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "space_reserve metadata_file bad_sectors errors",
     ),
     "testing": (
-        "__init__ pytest_plugin",
+        "__init__ pytest_plugin environment",
         "chaos",
         "raft_checks",
         "linearizability models queue_model",

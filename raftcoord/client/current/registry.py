@@ -15,6 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 import weakref
@@ -37,6 +38,10 @@ from raftcoord.client.current.spawn import ClientTarget, inherited_target, share
 # Another thread that would pick the client polls for up to this long, until that is decided.
 _UNDECIDED_S: Final = 0.05
 _PAUSE_S: Final = 0.001
+_PYTEST_HINT: Final = (
+    ". In tests, run `pytest --raftcoord-cluster` instead, which starts a test cluster before your modules "
+    "are imported"
+)
 
 
 class _Client(Protocol):
@@ -100,6 +105,11 @@ class Registry(Generic[_C]):
         """The open clients that can become the current client."""
         scoped = (client for scope in self._scopes for client in scope.clients)
         return [client for client in dict.fromkeys((*self._global_clients, *scoped)) if not client.closed]
+
+    @property
+    def shared_clients(self) -> list[_C]:
+        """The open clients that were created for handles without a client (invariant 2)."""
+        return [client for client in self._shared.copy().values() if not client.closed]
 
     def set_default(self, client: _C) -> None:
         """Make `client` the global default. If `enter` follows immediately, it may become scoped instead."""
@@ -204,7 +214,7 @@ class Registry(Generic[_C]):
             raise RuntimeError(
                 f"no client: pass client=, set {ADDRESS_ENVIRONMENT}=host:port,…, or first create "
                 f"{self._create_hint}, which connects to `raftcoord up` or starts a private cluster. "
-                f"{self._other_kind_hint}"
+                f"{self._other_kind_hint}{_PYTEST_HINT if 'pytest' in sys.modules else ''}"
             )
         if inherited is not None:
             return self._restore(address, namespace, Learned(*inherited[2]))

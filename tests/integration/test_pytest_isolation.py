@@ -1,0 +1,73 @@
+"""The pytest plugin keeps an application's module-level objects away from its real cluster."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from raftcoord import Client
+
+pytestmark = pytest.mark.slow
+
+APPLICATION = """
+from raftcoord import Queue, Semaphore, Variable, aio
+
+vat, visits, jobs, slots = Variable("vat"), aio.Variable("visits"), Queue("jobs", 1), Semaphore(1, "slots")
+"""
+TESTS = """
+import asyncio, pytest
+from shop import *
+
+@pytest.fixture(scope="session")
+def settings():
+    vat.set(0.5)
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_shop(settings, raftcoord_env, attempt):
+    with slots:
+        jobs.put(attempt, timeout=0)
+    assert asyncio.run(visits.add()) == Variable("visits").get() == Queue("jobs").qsize() == 1
+    assert Variable("vat").get(timeout=0) == 0.5
+
+def test_simulated(raftcoord_chaos):
+    assert "127.0.0.1" not in vat.client.address
+"""
+
+
+def run_pytest(directory, tests, *options, **environment):
+    for name, text in {"shop": APPLICATION, "conftest": "import shop", "test_shop": tests}.items():
+        (directory / f"{name}.py").write_text(text)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", *options],
+        cwd=directory,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        timeout=180,
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    "options", [["--raftcoord-seed=1"], ["-n1", "-k", "not simulated", "-Werror::UserWarning"]]
+)
+def test_cluster_option_isolates_module_level_objects(cluster, tmp_path, options):
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --raftcoord-cluster\n")
+    code, output = run_pytest(
+        tmp_path, TESTS, *options, RAFTCOORD_ADDRESS=cluster.address, RAFTCOORD_NAMESPACE="real"
+    )
+    assert code == 0, output
+    with Client(cluster.address, namespace="real") as client:
+        assert list(client.names()) == []
+
+
+def test_env_fixture_warns_about_client_of_another_cluster(cluster, tmp_path):
+    code, output = run_pytest(tmp_path, "def test(raftcoord_env): pass", RAFTCOORD_ADDRESS=cluster.address)
+    assert code == 0, output
+    assert "IsolationWarning" in output
+    assert cluster.address in output
+
+
+def test_missing_client_error_names_cluster_option(tmp_path):
+    assert "pytest --raftcoord-cluster" in run_pytest(tmp_path, "")[1]
