@@ -130,5 +130,9 @@ class raise_outages_as:  # noqa: N801  # like `contextlib.suppress`; cheaper tha
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OUTAGES) and not isinstance(error, FencedLockLost):
+        if isinstance(error, FencedLockLost):
+            error.applied = (
+                "unknown"  # an earlier attempt, which an outage interrupted, may have taken effect
+            )
+        elif isinstance(error, OUTAGES):
             raise self._kind(str(error)) from error

@@ -15,7 +15,7 @@ import functools
 from typing import Any
 
 try:
-    from celery import current_app, group, signals
+    from celery import Task, current_app, group, signals
     from celery.app import utils as app_utils
     from celery.app.control import Control
     from celery.backends.rpc import RPCBackend
@@ -29,7 +29,7 @@ except ImportError as error:
 from raftcoord.brokers.clients import SCHEME, redact_url
 from raftcoord.celery.control import reply_queue_ttl_ms
 from raftcoord.celery.patching import wrap
-from raftcoord.celery.publishing import pipeline
+from raftcoord.celery.publishing import pipeline, retry_unfenced
 from raftcoord.celery.quota import mark_main_loop
 from raftcoord.celery.revoking import broadcast
 from raftcoord.celery.routing import TEMPORARY_MS
@@ -114,6 +114,7 @@ RPCBackend.store_result = _store_expiring_reply
 ResultSet.maybe_throw = _maybe_throw_in_one_read
 Producer.maybe_declare = _declare_unless_cached
 kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
+wrap(Task, "retry", retry_unfenced)
 wrap(Control, "broadcast", broadcast)
 signals.worker_init.connect(_prepare_worker)
 signals.worker_process_init.connect(_prepare_pool_process)

@@ -8,12 +8,15 @@ Invariants:
   2. Only that call is retried, never the task, errback or signal handler that made it.
   3. Other callers get an error after their timeout, and so does a task that calls another cluster or
      namespace. The main loop leaves its writes to a job.
+  4. Nor do Celery's own calls for a task fail because the task has lost a fenced lock and not released it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import sys
+import traceback
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -23,9 +26,11 @@ from raftcoord.brokers.outages import OUTAGES, keep_trying
 from raftcoord.celery import quota, time_limits
 from raftcoord.celery.background import task_states
 from raftcoord.celery.settings import NAMESPACE, connection_config
+from raftcoord.client import fencing
 from raftcoord.protocol.errors import AccessDenied, AuthenticationFailed, LimitReached
 
 _RESOLVABLE: Final = (AccessDenied, AuthenticationFailed, LimitReached)  # by an operator
+_APPLICATION_HOOKS: Final = ("on_success", "on_failure", "on_retry", "after_return", "replace")
 _APPS_CACHED_MAX: Final = 16
 
 _T = TypeVar("_T")
@@ -33,7 +38,7 @@ _T = TypeVar("_T")
 
 def outlast(client: Client, call: Callable[[], _T]) -> _T:
     """Make a call with `client`. If an accepted task depends on it, retry for as long as an outage lasts."""
-    return time_limits.exempt(lambda: keep_trying(call)) if is_needed_by_task(client) else call()
+    return _call_for_task(lambda: keep_trying(call)) if is_needed_by_task(client) else call()
 
 
 def outlast_for_state(call: Callable[[], _T], client: Client | None = None) -> _T:
@@ -45,7 +50,22 @@ def outlast_for_state(call: Callable[[], _T], client: Client | None = None) -> _
     if not (quota.is_in_task() if client is None else is_needed_by_task(client)):
         return call()
     errors = OUTAGES + _RESOLVABLE if task_states.is_current_thread else OUTAGES
-    return time_limits.exempt(lambda: keep_trying(call, errors))
+    return _call_for_task(lambda: keep_trying(call, errors))
+
+
+def _call_for_task(call: Callable[[], _T]) -> _T:
+    if fencing.in_force and time_limits.is_own_call() and not _is_in_application_hook():
+        with fencing.suspended():  # invariant 4
+            return time_limits.exempt(call)
+    return time_limits.exempt(call)
+
+
+def _is_in_application_hook() -> bool:
+    """Return whether the application, and not Celery, has asked for a call around a task's function."""
+    return any(
+        frame.f_code.co_name in _APPLICATION_HOOKS or frame.f_code.co_qualname == "Signal.send"
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def is_needed_by_task(client: Client) -> bool:

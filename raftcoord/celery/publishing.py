@@ -38,7 +38,7 @@ from raftcoord.celery.messages import (
 )
 from raftcoord.celery.outages import is_needed_by_task, outlast
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
-from raftcoord.client import forking, green
+from raftcoord.client import fencing, forking, green
 from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.queue.client.declarations import ItemOptions
@@ -236,6 +236,14 @@ def collect_messages() -> Iterator[list[OutgoingMessage]]:
     collector = _Collector()
     with _use_publisher(collector):
         yield collector.messages
+
+
+def retry_unfenced(retry: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wrap `Task.retry`, so that it works under a lost fenced lock. Celery would drop the task otherwise."""
+    if not fencing.in_force:
+        return retry(*args, **kwargs)
+    with fencing.suspended(), _use_publisher(_DIRECT_PUBLISHER):  # the loss may have stopped a pipeline
+        return retry(*args, **kwargs)
 
 
 def invalidate_bindings() -> None:

@@ -70,6 +70,11 @@ def enforced() -> Iterator[None]:
         clock[_STOPPED_S] = math.inf
 
 
+def is_own_call() -> bool:
+    """Return whether the caller is one of Celery's own calls for the running task."""
+    return _start_if_own_call() is not None
+
+
 def _start_if_own_call() -> float | None:
     """Return when the running task started, if the caller is one of Celery's own calls (invariant 1).
 

@@ -12,6 +12,9 @@ Invariants:
   3. A buffered write keeps the fences of its call, and a release waits for it.
   4. No fence applies to the client's background work, to callbacks, or in a forked child.
   5. While `in_force` is empty, no call needs to look for fences.
+  6. An inherited fence whose hold has ended gives way to a later, live grant of the same lock.
+  7. Between the loss of a lock and its release, the first write that its fence misses logs a warning. Only
+     the application knows whether that write belongs to the holder.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import asyncio
 import contextlib
 import functools
 import weakref
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Final, TypeAlias
 
@@ -42,6 +45,8 @@ Sender: TypeAlias = Callable[["Fence", Send, Operation[Any]], Awaitable[tuple[in
 _OWNED: Final = "_raftcoord_fences"
 _inherited: Final[ContextVar[Fences]] = ContextVar("raftcoord_inherited_fences", default=())
 _override: Final[ContextVar[Fences | None]] = ContextVar("raftcoord_fence_override", default=None)
+_suspended: Final[ContextVar[Fences]] = ContextVar("raftcoord_suspended_fences", default=())
+_lost: Final[dict[Fence, None]] = {}  # until their release or their warning (invariant 7)
 _warned_cores: Final[weakref.WeakSet[SessionAccess]] = weakref.WeakSet()
 
 in_force: Final[set[object]] = set()
@@ -50,7 +55,9 @@ in_force: Final[set[object]] = set()
 class FencedLockLost(LockLost):
     """The error of a fenced write. Unlike an outage, it recurs on every retry, so retry loops must stop."""
 
-    was_sent = True
+    @property
+    def was_sent(self) -> bool:
+        return self.applied != "no"
 
 
 class Fence:
@@ -62,9 +69,11 @@ class Fence:
 
     Attributes:
         pending_for: the ids of the holdings and the owner that are acquiring the lock, until they are done.
+        is_owned: whether the owner has yet to give up its hold.
         flushes: each waits for the writes that one buffer has accepted so far (invariant 3).
     """
 
+    key: bytes
     token: int
     session: ClientSession
     core: SessionAccess
@@ -73,6 +82,7 @@ class Fence:
         self.what = what
         self.sender = sender
         self.only_warns = only_warns
+        self.is_owned = True
         self.pending_for: tuple[int, int] | None = None
         self.flushes: dict[Callable[[], Awaitable[None]], None] = {}
         self._reference = weakref.ref(self, in_force.discard)
@@ -107,12 +117,30 @@ class Fence:
     def is_in_force(self) -> bool:
         return self._reference in in_force and not self.core.is_inherited
 
-    def enforce(self, owner: Owner, token: int, session: ClientSession, core: SessionAccess) -> None:
+    def enforce(
+        self, owner: Owner, key: bytes, token: int, session: ClientSession, core: SessionAccess
+    ) -> None:
         """Start applying to the writes of `owner`."""
-        self.token, self.session, self.core = token, session, core
+        self.key, self.token, self.session, self.core = key, token, session, core
         in_force.add(self._reference)
         self.pending_for = None
         setattr(owner, _OWNED, (*getattr(owner, _OWNED, ()), self))
+
+    def watch_for_bypass(self) -> None:
+        """Record that the lock is lost (invariant 7)."""
+        _lost[self] = None
+
+    @property
+    def is_held(self) -> bool:
+        return self.is_owned and self.core.is_alive(self.session)
+
+    def is_superseded(self, fences: Iterable[Fence]) -> bool:
+        """Whether this hold has ended, and one of `fences` holds the same lock again."""
+        lock = self.core, self.what, self.key
+        return not self.is_held and any(
+            (other.core, other.what, other.key) == lock and other.token > self.token and other.is_held
+            for other in fences
+        )
 
     def leave_context(self) -> None:
         """Stop passing the fence on to new child tasks. Works only in the context that acquired the lock."""
@@ -126,6 +154,8 @@ class Fence:
     def leave(self, owner: Owner) -> None:
         """Stop applying to `owner`, which has given up its hold."""
         setattr(owner, _OWNED, tuple(fence for fence in getattr(owner, _OWNED, ()) if fence is not self))
+        self.is_owned = False
+        _lost.pop(self, None)
         self.leave_context()
         if self._context_token is not None:  # it would fence the owner indefinitely (invariant 2)
             self.lift()
@@ -139,7 +169,7 @@ class Fence:
         """Raise LockLost if the lock's session may have ended."""
         if not self.core.is_alive(self.session):
             error = self.lost_error("the write was not sent")
-            error.was_sent = False
+            error.applied = "no"
             raise error
 
     def lost_error(self, outcome: str) -> FencedLockLost:
@@ -156,17 +186,29 @@ def is_write(operation: Operation[Any]) -> bool:
     )
 
 
+def _owned_by_caller() -> Fences:
+    owner = current_owner()
+    owned: Fences = getattr(owner, _OWNED, ())
+    if isinstance(owner, asyncio.Task):  # a synchronous lock belongs to the task's thread
+        owned += getattr(green.current_thread(), _OWNED, ())
+    return owned
+
+
 def for_write() -> Fences:
     """Return the fences for a write that the caller makes now. Warn if it has lost an unfenced lock."""
     if (override := _override.get()) is not None:
         return override
-    owner = current_owner()
-    candidates: Fences = _inherited.get() + getattr(owner, _OWNED, ())
-    if isinstance(owner, asyncio.Task):  # a synchronous lock belongs to the task's thread
-        candidates += getattr(green.current_thread(), _OWNED, ())
-    if not candidates:
+    owned = _owned_by_caller()
+    candidates = _inherited.get() + owned
+    if not (candidates or _lost):
         return ()
     fences = [fence for fence in dict.fromkeys(candidates) if fence.is_in_force]
+    if _lost:
+        _warn_of_bypass(fences)
+    if ignored := _suspended.get():
+        fences = [fence for fence in fences if fence not in ignored]
+    if len(fences) > 1:  # invariant 6
+        fences = [fence for fence in fences if fence in owned or not fence.is_superseded(fences)]
     for fence in fences:
         if fence.only_warns:
             fence.lift()
@@ -177,6 +219,23 @@ def for_write() -> Fences:
                 "another client may hold the lock by now; create it with fenced=True to reject such writes",
             )
     return tuple(fence for fence in fences if not fence.only_warns)
+
+
+def _warn_of_bypass(fences: list[Fence]) -> None:
+    """Warn about the lost locks that a write under `fences` ignores (invariant 7)."""
+    if any(fence in _lost for fence in fences):  # the writer is a holder that its own fence has reached
+        return
+    for fence in _lost.copy():
+        if fence.is_superseded(fences):
+            continue
+        is_first = _lost.pop(fence, False) is None  # another thread may be here too
+        if is_first and fence.is_owned and fence.is_in_force and not fence.core.is_closing:
+            logger.warning(
+                "write_not_fenced object=%s text=%r",
+                fence.what,
+                "the lock is lost, but a task or thread that did not acquire it can still write. If that "
+                "write needs the lock, acquire the lock there, or use a transaction with tx.hold(lock)",
+            )
 
 
 def for_buffered_write(core: object, flush: Callable[[], Awaitable[None]]) -> Fences:
@@ -200,6 +259,27 @@ def fenced_by(fences: Fences) -> Iterator[None]:
     finally:
         in_force.discard(marker)
         _override.set(previous)  # `reset` fails if the garbage collector closes the coroutine
+
+
+@contextlib.contextmanager
+def suspended() -> Iterator[None]:
+    """Exempt an integration's bookkeeping from the caller's fences.
+
+    Unlike `fenced_by`, this still fences a hook of the application that acquires a lock inside the block.
+    """
+    token = _suspended.set(_inherited.get() + _owned_by_caller())
+    try:
+        yield
+    finally:
+        _suspended.reset(token)
+
+
+def rebind(session: ClientSession, tokens: Container[int], ended: ClientSession) -> None:
+    """Bind the fences of grants that were released behind their owners' backs to an ended session."""
+    for reference in in_force.copy():
+        fence = reference() if isinstance(reference, weakref.ref) else None
+        if fence is not None and fence.session is session and fence.token in tokens:
+            fence.session = ended
 
 
 def leave_all(core: object) -> None:

@@ -23,7 +23,6 @@ from msgspec import Struct
 
 from raftcoord.client.call_owner import Owner, current_owner, is_running, parent_owner
 from raftcoord.client.callbacks import wrap_callback
-from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.fencing import Fence, Sender
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.interface import SessionAccess
@@ -36,23 +35,19 @@ logger = get_logger(__name__)
 class Hold(Struct, frozen=True, eq=False):
     """The client's record of one grant. Valid while its session lives, and only in the acquiring process.
 
-    `detail` is extra data that depends on the object kind.
+    `kind` and `key` identify the object. `detail` is extra data that depends on the object kind.
     """
 
     fence: int
     session: ClientSession
     core: SessionAccess
     owner: Owner
+    kind: str
+    key: bytes
     detail: Any = None
 
     def is_alive(self) -> bool:
         return self.core.is_alive(self.session)
-
-
-def new_hold(client: AsyncClientBase, fence: int, detail: Any = None) -> Hold:
-    """Return the hold for a grant that the caller has just received."""
-    core = client.core
-    return Hold(fence, core.session, core, current_owner(), detail)
 
 
 class Holdings:
@@ -149,7 +144,7 @@ class Holdings:
 
     def _add_fence(self, hold: Hold, fence: Fence) -> None:
         vars(self).setdefault("fences", {})[hold] = fence  # atomic (invariant 4)
-        fence.enforce(hold.owner, hold.fence, hold.session, hold.core)
+        fence.enforce(hold.owner, hold.key, hold.fence, hold.session, hold.core)
 
     def expect(self, owner: Owner) -> Fence:
         """Return the fence for the acquisition that `owner` is starting. Only if `is_fenced`."""
@@ -255,6 +250,11 @@ class FencedHoldings(Holdings):
     def add(self, hold: Hold) -> Hold:
         self._add_fence(hold, self.expect(hold.owner))
         return super().add(hold)
+
+    def _on_hold_lost(self, hold: Hold) -> None:
+        if self.fences and (fence := self.fences.get(hold)) is not None and not hold.core.is_closing:
+            fence.watch_for_bypass()
+        super()._on_hold_lost(hold)
 
     def forget_all(self) -> None:
         """Drop only the caller's holds. The other holders must stay fenced until they release."""

@@ -26,7 +26,7 @@ from raftcoord.client.call_owner import (
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.fencing import Fence, Sender
 from raftcoord.client.handle import Handle
-from raftcoord.client.holdings import FencedHoldings, Hold, Holdings, UnfencedHoldings, new_hold
+from raftcoord.client.holdings import FencedHoldings, Hold, Holdings, UnfencedHoldings
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
@@ -123,7 +123,10 @@ class LeaseHandle(Handle):
         return result
 
     def _remember(self, fence: int, detail: Any = None) -> Hold:
-        hold = self._holdings.add(new_hold(self._client, fence, detail))
+        core = self._client.core
+        hold = self._holdings.add(
+            Hold(fence, core.session, core, current_owner(), self.KIND, self._key, detail)
+        )
         undo_unless_accepted(lambda: self._holdings.forget(hold))
         return hold
 

@@ -58,7 +58,7 @@ from raftcoord.brokers.prefetch import (
     return_claim,
 )
 from raftcoord.brokers.quota import using_reserve
-from raftcoord.client import green
+from raftcoord.client import fencing, green
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 from raftcoord.dramatiq.backends import RateLimiterBackend, ResultBackend
@@ -188,6 +188,11 @@ class Broker(dramatiq.Broker):
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         delivery = args[0] if args and isinstance(args[0], _Delivery) else None
+        # The message's retry and result must be stored even if the actor has left a lost lock behind.
+        with fencing.suspended() if fencing.in_force and delivery is not None else contextlib.nullcontext():
+            self._emit_after(delivery, signal, *args, **kwargs)
+
+    def _emit_after(self, delivery: _Delivery | None, signal: str, /, *args: Any, **kwargs: Any) -> None:
         if delivery is not None and signal in ("process_message", "skip_message"):
             self._disarm_interrupts(delivery)
         if delivery is not None and signal == "process_message":

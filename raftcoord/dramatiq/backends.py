@@ -17,6 +17,7 @@ from dramatiq import rate_limits, results
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 from raftcoord import UNSET, Client, Variable, aio
+from raftcoord.client import fencing
 
 if TYPE_CHECKING:
     from raftcoord.dramatiq import Broker
@@ -84,7 +85,8 @@ class RateLimiterBackend(rate_limits.RateLimiterBackend):
 
     def decr(self, key: str, amount: int, minimum: int, ttl: int) -> bool:
         """Decrement a counter. Return False if it would fall below `minimum`."""
-        return self._change(key, list, -amount, lambda total: total >= minimum, ttl)
+        with fencing.suspended():  # this releases a `ConcurrentRateLimiter`, which must work after a loss
+            return self._change(key, list, -amount, lambda total: total >= minimum, ttl)
 
     def incr_and_sum(
         self, key: str, keys: Callable[[], list[str]], amount: int, maximum: int, ttl: int

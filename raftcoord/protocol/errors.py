@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import builtins
 from enum import IntEnum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from raftcoord.protocol.public import public
 from raftcoord.protocol.sanitize import sanitize_error
@@ -182,8 +182,11 @@ class LockLost(Indeterminate):
 
     Cure: Stop the work that the lock protects, then reacquire it. Send the fencing token (`fence`) with every
     write, so that the protected resource can reject a stale holder. For data in raftcoord, create the lock
-    with `fenced=True`.
+    with `fenced=True`. The error's `applied` attribute is "no" if the failed write had no effect, and
+    otherwise "unknown". The block's earlier writes are not rolled back, so retry only an idempotent block.
     """
+
+    applied: Literal["no", "unknown"] = "unknown"
 
 
 @public("raftcoord")

@@ -26,7 +26,12 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftcoord.client import green
 from raftcoord.client.call_owner import on_behalf_of, set_caller
+from raftcoord.client.logs import get_logger
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
+
+logger = get_logger(__name__)
+
+_warned_clients: Final[weakref.WeakSet[object]] = weakref.WeakSet()
 
 _ATTRIBUTE_OPCODES: Final = (
     "LOAD_ATTR",
@@ -107,7 +112,29 @@ class interrupt_safe_exit:  # noqa: N801  # a decorator
 
     def _exit_as(self, owner: threading.Thread, block: _Block, *error: Any) -> None:
         set_caller(owner)  # runs in a copied context, so an interrupt cannot leak the owner into this thread
-        self._method(block, *error)
+        try:
+            self._method(block, *error)
+        finally:
+            _warn_if_fenced(block._entered())
+
+
+def _warn_if_fenced(entered: object) -> None:
+    """Warn, once per client, about a fenced block that has moved to another thread."""
+    from raftcoord.client.lease_handle import Acquired, Block, LeaseHandle  # `Variable` need not load locks
+
+    handle = entered._handle if isinstance(entered, Acquired | Block) else entered
+    if (
+        isinstance(handle, LeaseHandle)
+        and handle._holdings.is_fenced
+        and handle.client not in _warned_clients
+    ):
+        _warned_clients.add(handle.client)
+        logger.warning(
+            "fenced_block_changed_thread object=%s text=%r",
+            handle._what,
+            "the lock fenced only the thread that entered the block, including its unrelated work. Acquire "
+            "the lock in the thread that writes; in FastAPI, use an async dependency",
+        )
 
 
 def _is_with(frame: FrameType) -> bool:

@@ -52,7 +52,15 @@ from raftcoord.objects.topic.operations import for_version
 from raftcoord.objects.variable import operations as variable_operations
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, checked_number, parse_ttl_ms
 from raftcoord.protocol.arithmetic import add_blobs
-from raftcoord.protocol.errors import TOO_NEW, Code, Conflict, SessionLost, UnsupportedVersion, exception_for
+from raftcoord.protocol.errors import (
+    TOO_NEW,
+    Code,
+    Conflict,
+    LockLost,
+    SessionLost,
+    UnsupportedVersion,
+    exception_for,
+)
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.versions import SIGNED_ADD_SINCE
@@ -302,7 +310,11 @@ class Transaction:
 
     def _bind(self, lease: LeaseHandle, hold: Hold | None = None) -> Hold:
         """Return the lease's current hold, and tie the transaction to that hold's session."""
-        current = lease._holdings.current(hold)
+        try:
+            current = lease._holdings.current(hold)
+        except LockLost as error:
+            error.applied = "no"
+            raise
         self._required_hold = self._required_hold or (lease, current)
         return current
 

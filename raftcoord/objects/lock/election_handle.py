@@ -9,9 +9,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from raftcoord.client.call_owner import current_owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import reject_misplaced_client
-from raftcoord.client.holdings import Hold, new_hold
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
@@ -81,8 +82,9 @@ class Election(Lock):
             granted = await self._request_grant(request, blocking, timeout)
             if granted is None:
                 return False
-            hold = new_hold(self._client, granted[0])
-            should_retry = hold.core.retry_check(request)
+            core = self._client.core
+            hold = Hold(granted[0], core.session, core, current_owner(), self.KIND, self._key)
+            should_retry = core.retry_check(request)
             try:
                 await self._announce(hold)
                 break

@@ -50,8 +50,10 @@ async def _commit_if_held(fence: Fence, send: Send, commit: Commit) -> tuple[int
         return code, payload
     index, reason = payload
     if code == Code.CONFLICT and index == 0:
-        raise FencedLockLost(
+        error = FencedLockLost(
             f"the write had no effect: the fenced {fence.what} was closed, or its lease "
             f"(fence {fence.token}) was released"
         )
+        error.applied = "no"
+        raise error
     return code, [index - 1, reason]

@@ -318,3 +318,90 @@ async def test_hold_dropped_while_its_session_ends_leaves_no_fence(server, caplo
         await lose_session(client)
         await aio.Variable("x").add()
         assert "write_under_lost_lock" not in caplog.text
+
+
+@every_block
+async def test_first_write_that_bypasses_lost_fence_warns(server, caplog, block):
+    async with client_of(server) as client:
+        variable = aio.Variable("x")
+
+        async def start():
+            await block(fenced=True).__aenter__()
+
+        await asyncio.gather(start())
+        await variable.add()
+        await lose_session(client)
+        await variable.get()
+        assert "write_not_fenced" not in caplog.text
+        assert [await variable.add(), await variable.add()] == [2, 3]
+        assert caplog.text.count("tx.hold(lock)") == 1
+
+
+async def test_explicit_hold_protects_election_won_in_another_task(server, caplog):
+    async with client_of(server) as client:
+        election, variable = aio.Election("l", fenced=True), aio.Variable("x")
+
+        async def start():
+            await election.acquire()
+
+        async def write(transaction):
+            transaction.hold(election)
+            transaction.add(variable)
+
+        await asyncio.gather(start())
+        await client.transact(write)
+        await lose_session(client)
+        with pytest.raises(LockLost) as caught:
+            await client.transact(write)
+        assert (caught.value.applied, await outcome(election.resign())) == ("no", LockLost)
+        assert await variable.add() == 2
+        assert "write_not_fenced" not in caplog.text
+
+
+@every_block
+async def test_new_grant_supersedes_only_inherited_fence_of_same_lock(server, caplog, block):
+    resume = asyncio.Event()
+
+    async def child():
+        await resume.wait()
+        outcomes = []
+        for held in (aio.Lock("other", fenced=True), block(fenced=True), contextlib.nullcontext()):
+            async with held:
+                outcomes.append(await outcome(aio.Variable("x").add()))
+        return outcomes
+
+    async with client_of(server) as client:
+        with contextlib.suppress(LockLost):
+            async with block(fenced=True):
+                task = asyncio.create_task(child())
+                await lose_session(client)
+        resume.set()
+        assert await task == [LockLost, 1, LockLost]
+        assert "write_not_fenced" not in caplog.text
+
+
+async def test_lock_lost_says_whether_write_may_have_taken_effect(server):
+    async def applied():
+        with pytest.raises(LockLost) as caught:
+            await aio.Variable("x").add()
+        return pickle.loads(pickle.dumps(caught.value)).applied  # noqa: S301
+
+    async with client_of(server) as client:
+        await aio.Lock("l", fenced=True).acquire()
+        asyncio.get_running_loop().call_soon(client.core.on_session_lost, client.core.session, "test")
+        assert [await applied(), await applied()] == ["unknown", "no"]
+    async with client_of(server):
+        await aio.Semaphore(1, "s", fenced=True).acquire()
+        await aio.Semaphore(1, "s").close()
+        assert await applied() == "no"
+
+
+async def test_suspending_fences_spares_locks_acquired_meanwhile(server):
+    async with client_of(server) as client:
+        await aio.Lock("l", fenced=True).acquire()
+        await lose_session(client)
+        with fencing.suspended():
+            assert await aio.Variable("x").add() == 1
+            await aio.Lock("m", fenced=True).acquire()
+            await lose_session(client)
+            assert await outcome(aio.Variable("x").add()) is LockLost

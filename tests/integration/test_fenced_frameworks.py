@@ -1,0 +1,138 @@
+"""Fenced locks in thread pools, FastAPI dependencies, Celery tasks and Dramatiq actors."""
+
+import contextlib
+import os
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import dramatiq
+import pytest
+from celery import Celery, chord
+from dramatiq.rate_limits import ConcurrentRateLimiter
+from dramatiq.results import Results
+from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
+
+from raftcoord import Client, Lock, LockLost, Variable, aio
+from raftcoord.celery import pipeline
+from raftcoord.dramatiq import Broker
+from raftcoord.dramatiq.backends import RateLimiterBackend, ResultBackend
+from tests.support.celery_apps import app_at, worker_of
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 60
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(cluster.address, namespace=uuid.uuid4().hex) as client:
+        yield client
+
+
+async def lose_session(client):
+    client.core.on_session_lost(client.core.session, "test")
+
+
+def lose_new_lock():
+    """Leave the calling thread under a lost fenced lock."""
+    lock = Lock(fenced=True)
+    lock.acquire()
+    lock.client.run(lose_session(lock.client.aio))
+
+
+def test_thread_pool_write_under_lost_fenced_lock_warns(client, caplog):
+    with ThreadPoolExecutor(1) as pool:
+        lose_new_lock()
+        assert pool.submit(Variable("x").add).result() == 1
+    assert eventually(lambda: "write_not_fenced" in caplog.text)
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+@pytest.mark.parametrize("block", [lambda lock: lock, Lock.hold, Lock.acquire])
+def test_fenced_block_that_ends_on_another_thread_warns_once(client, caplog, block, fenced):
+    def dependency():
+        with block(Lock("l", fenced=fenced)):
+            yield
+
+    with ThreadPoolExecutor(1) as pool:
+        for steps in (dependency(), dependency()):
+            next(steps)
+            pool.submit(list, steps).result()
+    assert caplog.text.count("fenced_block_changed_thread") == fenced
+
+
+def test_async_fastapi_dependency_fences_only_its_own_request(client):
+    async def locked():
+        async with aio.Client(client.address) as own, aio.Lock(fenced=True):
+            await lose_session(own)
+            yield
+
+    def write():
+        return Variable("x", client).add()
+
+    web = FastAPI()
+    web.post("/locked", dependencies=[Depends(locked)])(write)
+    web.post("/free")(write)
+    with TestClient(web) as browser:
+        with pytest.raises(LockLost):
+            browser.post("/locked")
+        assert browser.post("/free").json() == 1
+
+
+def make_app(url):
+    app = Celery("shop", broker=url, backend=url, set_as_current=False)
+
+    @app.task(name="book", bind=True, shared=False)
+    def book(task, is_pipelined=False):
+        lose_new_lock()
+        if task.request.retries:
+            return 1
+        with pipeline() if is_pipelined else contextlib.nullcontext():
+            with contextlib.suppress(LockLost):
+                app.send_task("book", queue="stale")
+            raise task.retry(countdown=0)
+
+    @app.task(name="sum", shared=False)
+    def total(numbers):
+        return sum(numbers)
+
+    return app
+
+
+app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_celery_stores_retry_result_and_callback_under_lost_lock(cluster, tmp_path, pool):
+    options = (f"-P{pool}", "-c1", "--without-mingle")
+    with app_at(cluster.address, make_app) as shop, worker_of(shop, __name__, tmp_path / "log", *options):
+        book = shop.tasks["book"]
+        assert chord([book.s(), book.s(True)], shop.tasks["sum"].s())().get(WAIT_S) == 2
+        assert not any(info.length for info in shop.backend.client.names() if info.name == "queues/stale")
+
+
+def test_dramatiq_stores_retry_and_result_and_frees_limiter_under_lost_lock(client):
+    broker, runs = Broker(f"raftcoord://{client.address}/{client.namespace}"), []
+    results, limiter = ResultBackend(broker), ConcurrentRateLimiter(RateLimiterBackend(broker), "one")
+    broker.add_middleware(Results(backend=results))
+
+    @dramatiq.actor(broker=broker, store_results=True, min_backoff=1, max_backoff=10)
+    def book():
+        runs.append(1)
+        if len(runs) == 1:
+            with limiter.acquire():
+                lose_new_lock()
+                book.send()
+        return len(runs)
+
+    worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=50)
+    with contextlib.closing(broker.client):
+        worker.start()
+        try:
+            assert book.send().get_result(backend=results, block=True, timeout=WAIT_S * 1000) == 2
+        finally:
+            worker.stop()
+        with limiter.acquire(raise_on_failure=False) as is_free:
+            assert is_free
