@@ -314,6 +314,14 @@ class Core:
         """Return the threads and tasks that hold a lock, lease or claim. Thread-safe."""
         return [owner for _, owner in self._on_lost.copy().values() if owner is not None]
 
+    def holds(self) -> list[Any]:
+        """Return the `Hold` of every lock, lease and claim."""
+        return [key for key, (_, owner) in self._on_lost.items() if owner is not None]
+
+    def final_release(self, key: object) -> Operation[Any] | None:
+        """Return the operation that `release_on_close` has arranged for `key`, if any."""
+        return self._on_close[key]() if key in self._on_close else None
+
     def _final_releases(self) -> list[Operation[Any]]:
         return [operation for make in self._on_close.values() if (operation := make()) is not None]
 

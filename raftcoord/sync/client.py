@@ -257,11 +257,21 @@ async def _close_unless_held(client: aio_client.AsyncClientBase) -> None:
             logger.warning(
                 "session_left_open session=%s text=%r",
                 client.session_id,
-                "a daemon thread still holds a lock or claim at exit, so the session ends only after its "
-                "TTL: stop the thread before exiting, or call client.close()",
+                "a daemon thread still holds a lock or claim at exit, which is released only after the "
+                "session TTL: stop the thread before exiting, or call client.close()",
             )
+            # It knows the object kinds, so it is in a higher layer.
+            release = pkgutil.resolve_name("raftcoord.objects.client.exit_handle:release_all_except")
+            await release(client, _may_use_holds)
         await asyncio.sleep(_EXIT_POLL_S)
     await client.close()
+
+
+def _may_use_holds(owner: Owner) -> bool:
+    """Like `runs_user_code`, but a finished task's holds count as used by the other tasks of its loop."""
+    if isinstance(owner, asyncio.Future):
+        return owner.get_loop().is_running() and owner.get_loop() is not loop_thread().loop
+    return runs_user_code(owner)
 
 
 call_at_exit(_close_all)

@@ -314,3 +314,57 @@ inside.wait()
     _, error = process.communicate(timeout=120)
     assert not was_free
     assert error.count("session_left_open") == 1
+
+
+@pytest.mark.parametrize("can_list", [True, False])
+def test_exit_releases_everything_but_holds_of_running_daemon_thread(
+    cluster: LocalCluster, can_list: bool
+) -> None:
+    namespace = f"exit-{can_list}"
+    process = script(
+        """
+import atexit, sys, threading, time
+
+@atexit.register  # runs after raftcoord's handlers
+def write_late():
+    for call in (lambda: lock.fence, Variable("late").add):
+        try:
+            call()
+        except LockLost:
+            print("lost")
+
+from raftcoord import *
+if "False" in sys.argv[2]:
+    from raftcoord.objects.client import exit_handle
+    exit_handle.List = None
+Client(sys.argv[1], namespace=sys.argv[2], session_ttl="1m")
+inside = threading.Event()
+
+def lead():
+    with Election("kept", "me"):
+        inside.set()
+        time.sleep(600)
+
+threading.Thread(target=lead, daemon=True).start()
+inside.wait()
+Service("web").register("web1:80")
+Variable("flag").set(1, ephemeral=True)
+Queue("jobs").put_many([1, 2])
+claims = Queue("jobs").claim().__enter__(), Queue("jobs").claim_many(1)
+lock = Lock("lock", fenced=True)
+for each in (lock, Election("election"), Semaphore(1, "slots"), MultiLock(["a", "b"])):
+    each.acquire()
+threading.Thread(target=Lock("lock").acquire, daemon=True).start()
+while not lock.waiters():
+    time.sleep(0.01)
+""",
+        cluster.address,
+        namespace,
+    )
+    with raftcoord.Client(cluster.address, namespace=namespace) as client:
+        raftcoord.Variable("foreign").set(1, ephemeral=True)
+        out, error = process.communicate(timeout=120)
+        assert (out, len(error.splitlines())) == ("lost\nlost\n", 1), error
+        held = [info.name for info in client.names() if info.holders or info.waiting]
+        assert held == [*([] if can_list else ["flag"]), "foreign", "kept", "kept"]
+        assert sorted(item.deliveries for item in raftcoord.Queue("jobs").items()) == [0, 1]

@@ -582,6 +582,13 @@ class Dispatcher:
 
     # Closing
 
+    def fail_waits(self, error: RaftcoordError) -> None:
+        """Withdraw the calls that wait for a grant, and raise `error` in their callers."""
+        for call in (*self.send_queue.unsent, *self._state.open_calls()):
+            if call.wait and call.operation.grants and call.future is not None and not call.future.done():
+                self._abandon(call)
+                self._fail(call, error)
+
     async def close(self, timeout_s: float, final_releases: Callable[[], list[Operation[Any]]]) -> None:
         """Reject new calls, drain the calls in flight, confirm loans, and end the session, within
         `timeout_s`.

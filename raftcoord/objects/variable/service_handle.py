@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import weakref
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
@@ -40,6 +41,8 @@ _ID_BYTES: Final = 16
 _ID: Final = re.compile(f"[0-9a-f]{{{2 * _ID_BYTES}}}")
 _RETRY_DELAY_S: Final = 0.2  # when no replica can serve the watch
 _STALE_FALLBACK_S: Final = 3.0  # longer than an election; after this, `pick` falls back to the cache
+
+registrations: Final[set[weakref.ref[Variable[Any]]]] = set()  # this process's, for `exit_handle.py`
 
 
 class _Registration(NamedTuple):
@@ -94,6 +97,7 @@ class Service(Handle):
             )
         identifier = self._client.rng.token(_ID_BYTES).hex()
         variable: Variable[Any] = Variable(f"{self._prefix}{identifier}", self._client)
+        registrations.add(weakref.ref(variable, registrations.discard))
         try:
             await variable.set(address, timeout, ephemeral=True)
         except (Indeterminate, asyncio.CancelledError):
