@@ -14,7 +14,7 @@ from distributed import Client
 
 from raftcoord.client import green
 from raftcoord.client.addresses import Addresses, parse_addresses
-from raftcoord.client.handle import Handle
+from raftcoord.client.handle import Handle, without_defaults
 from raftcoord.dask import bridge
 from raftcoord.dask.names import store_name
 from raftcoord.dask.shared_clients import Carried, shared_clients
@@ -123,11 +123,11 @@ class DaskHandle(Generic[_H]):
 
 
 def _wake(
-    kind: Callable[..., DaskHandle[Any]],
+    kind: type[DaskHandle[Any]],
     options: dict[str, Any],
     address: Addresses | None,
     carried: Carried | None,
 ) -> DaskHandle[Any]:
-    handle = kind(**options, address=address)
+    handle = kind(**without_defaults(kind, {**options, "address": address}))
     handle._carried = carried
     return handle

@@ -58,3 +58,12 @@ def test_subclass_keeps_option_that_differs_from_its_own_default(api):
 
     assert copy.copy(Bounded("n", None)).maxsize is None
     assert copy.copy(Slots(max_leases=1)).max_leases == 1
+
+
+@pytest.mark.parametrize("kind", ["Variable", "Queue", "Lock", "Event"])
+def test_dask_subclass_is_not_passed_options_that_are_not_set(api, kind):
+    class Own(getattr(pytest.importorskip("raftcoord.dask"), kind)):
+        def __init__(self, name):
+            super().__init__(name)
+
+    assert copy.copy(Own("n")).name == "n"
