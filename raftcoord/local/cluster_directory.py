@@ -26,6 +26,7 @@ from raftcoord.runtime.file_lock import try_lock
 LOCK_WAIT_S = 5.0
 _LOCK_POLL_S = 0.05
 _SETTINGS_NAME = "cluster.json"
+_TOKEN_NAME = "local-cluster.token"  # a separate file, because earlier releases reject unknown settings
 
 
 class DirectoryError(Exception):
@@ -33,7 +34,7 @@ class DirectoryError(Exception):
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings that a restarted cluster must reuse. The lists have one loopback port per replica."""
+    """The settings that a restarted cluster must reuse. The lists have one port per replica."""
 
     secret: str
     client_ports: list[int]
@@ -97,9 +98,23 @@ class ClusterDirectory:
 
     def save(self, settings: ClusterSettings) -> None:
         """Write the settings for the next run. Raises OSError."""
-        path = self.path / _SETTINGS_NAME
+        self._replace(_SETTINGS_NAME, msgspec.json.encode(settings))
+
+    def load_token(self) -> str | None:
+        """Return the access token of a previous run, if it created one. Raises OSError."""
+        try:
+            return (self.path / _TOKEN_NAME).read_text("ascii", "replace")
+        except FileNotFoundError:
+            return None
+
+    def save_token(self, token: str) -> None:
+        """Write the access token for the next run. Raises OSError."""
+        self._replace(_TOKEN_NAME, token.encode())
+
+    def _replace(self, name: str, content: bytes) -> None:
+        path = self.path / name
         temp_path = path.with_suffix(".new")
-        write_private(temp_path, msgspec.json.encode(settings))
+        write_private(temp_path, content)
         with temp_path.open("rb") as file:
             os.fsync(file.fileno())
         os.replace(temp_path, path)

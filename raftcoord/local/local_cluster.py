@@ -1,4 +1,4 @@
-"""A local cluster of real replica processes on loopback, for development, demos and tests.
+"""A local cluster of real replica processes on one machine, for development, demos and tests.
 
 This module starts the processes, signals them and polls their status. `replica_process.py` manages a single
 process, and `lifeline.py` cleans up if the owner is killed.
@@ -7,6 +7,7 @@ Invariants:
   1. No process, port or temporary directory remains after `close`, or after the owner exits in any way.
   2. A replica keeps its ports and data across `kill`, `stop` and `restart`.
   3. A forked child of the owner cannot control the cluster, and `close` does nothing there.
+  4. A replica never serves an unauthenticated client on `host`. Peer ports always stay on loopback.
 """
 
 from __future__ import annotations
@@ -21,17 +22,18 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Self, TypeVar
 
+from raftcoord.admin.admin import Admin
 from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
 from raftcoord.client import forking
 from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
 from raftcoord.local.errors import LocalClusterError as LocalClusterError  # stored errors use this path
 from raftcoord.local.lifeline import Lifeline, is_spawning
-from raftcoord.local.ports import ReservedPort, reserve
+from raftcoord.local.ports import LOOPBACK, ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
 from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.authentication import Credential
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
@@ -44,6 +46,7 @@ READY_WAIT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
 OBSERVE_TIMEOUT_S: Final = 0.5
 LOG_TAIL_LINES: Final = 15
+TOKEN_NAME: Final = "local-cluster"
 _OWN_SETTINGS: Final = frozenset(
     {"name", "data_dir", "listen", "advertise", "peers", "peer_listen", "secret"}
 )
@@ -53,7 +56,7 @@ _clusters: set[LocalCluster] = set()
 
 @public("raftcoord")
 class LocalCluster:
-    """A cluster of replica processes on 127.0.0.1. The constructor returns once the cluster is ready.
+    """A cluster of replica processes on this machine. The constructor returns once the cluster is ready.
 
     Args:
         replicas: the number of replicas, from 1 to 9. An odd number is recommended.
@@ -61,6 +64,8 @@ class LocalCluster:
         port: the client port of the first replica; the others use the following ports. 0 picks free ports.
         port_preferred: like `port`, but falls back to free ports if these are in use. An existing `data_dir`
             reuses its previous ports instead.
+        host: a hostname or IP address of this machine, for clients on other machines. It turns authentication
+            on; see `token`. None listens on 127.0.0.1.
         options: server settings for every replica, for example `heartbeat_ms=50`.
 
     Raises:
@@ -75,6 +80,7 @@ class LocalCluster:
         *,
         port: int = 0,
         port_preferred: int = 0,
+        host: str | None = None,
         **options: Any,
     ) -> None:
         _check_replicas_can_run()
@@ -83,7 +89,13 @@ class LocalCluster:
             raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
         if reserved := _OWN_SETTINGS & options.keys():
             raise TypeError(f"cannot set {', '.join(sorted(reserved))}: managed by LocalCluster")
+        if host is not None and not host.strip("0.:[]*"):
+            raise ValueError(
+                f"host must be a hostname or IP address that clients can reach, not the wildcard {host!r}"
+            )
         reserve_standard_descriptors()
+        self._host = host or LOOPBACK
+        self._token: str | None = None
         self._count = replicas
         self._closed = False
         self._lock = threading.RLock()
@@ -95,8 +107,14 @@ class LocalCluster:
         self._secret = ""
         _clusters.add(self)
         try:
+            if host is not None and data_dir is not None and self._directory.load():
+                # Unlike a new cluster, a stored cluster may have authentication disabled (invariant 4).
+                with LocalCluster(replicas, data_dir, **options) as on_loopback:
+                    on_loopback._require_token()
             self._start(port, port_preferred, options)
             self.wait_ready()
+            if host is not None:
+                self._require_token()
         except BaseException as error:
             self.close()
             if isinstance(error, DirectoryError | OSError):
@@ -132,6 +150,11 @@ class LocalCluster:
     def secret(self) -> str:
         """The cluster secret. `Admin(cluster.address, secret=cluster.secret)` has full permissions."""
         return self._secret
+
+    @property
+    def token(self) -> str | None:
+        """A token that can read and write every object. None unless the cluster has ever had a `host`."""
+        return self._token
 
     def state(self, index: int) -> ProcessState:
         """Return whether a replica's process is running, paused or down."""
@@ -268,12 +291,15 @@ class LocalCluster:
                 f"not {self._count}"
             )
         self._secret = secret = saved.secret if saved else secrets.token_hex(16)
+        self._token = self._directory.load_token() if saved else None
         any_ports = [0] * self._count
         if first_port:
-            self._client_ports = reserve(range(first_port, first_port + self._count))
+            self._client_ports = reserve(range(first_port, first_port + self._count), self._host)
         else:
             preferred = [port_preferred + i for i in range(self._count)] if port_preferred else any_ports
-            self._client_ports = self._reserve(saved.client_ports if saved else preferred, any_ports)
+            self._client_ports = self._reserve(
+                saved.client_ports if saved else preferred, any_ports, self._host
+            )
         self._peer_ports = self._reserve(saved.peer_ports if saved else any_ports, any_ports)
         self._directory.save(
             ClusterSettings(
@@ -296,13 +322,27 @@ class LocalCluster:
         for process in self._processes:
             process.start()
 
-    def _reserve(self, preferred: list[int], others: list[int]) -> list[ReservedPort]:
+    def _require_token(self) -> None:
+        """Enforce authentication. Create `token`, unless a previous run's token still exists."""
+        admin = Admin(self.address, secret=self._secret)
+        try:
+            if self._token is None or all(token["name"] != TOKEN_NAME for token in admin.tokens()):
+                admin.remove_token(TOKEN_NAME)  # a previous run may have died before it saved the token
+                self._token = admin.add_token(TOKEN_NAME, write=["*"])
+                self._directory.save_token(self._token)
+            admin.access("on")
+        except RaftcoordError as error:
+            raise LocalClusterError(
+                f"cannot turn authentication on, which `host` requires: {error}"
+            ) from error
+
+    def _reserve(self, preferred: list[int], others: list[int], host: str = LOOPBACK) -> list[ReservedPort]:
         """Reserve the `preferred` ports, or `others` if any preferred port is in use."""
         try:
-            return reserve(preferred)
+            return reserve(preferred, host)
         except OSError:
             logger.info("ports_changed reason=%s", "already in use")
-            return reserve(others)
+            return reserve(others, host)
 
     def _process(self, index: int) -> ReplicaProcess:
         forking.notice_fork()

@@ -1,4 +1,4 @@
-"""Loopback port reservations, which keep a replica's ports while its process is down.
+"""Port reservations, which keep a replica's ports while its process is down.
 
 While a socket is bound but not listening, the kernel does not assign its port as an ephemeral or source port.
 A server that sets SO_REUSEADDR, as asyncio and uvloop do, can still listen on the port. Until one does,
@@ -21,20 +21,23 @@ import socket
 import sys
 from collections.abc import Iterable
 
+from raftcoord.protocol.addresses import join_address
+
 LOOPBACK = "127.0.0.1"
 _TCP_LISTEN = "0A"  # the socket state in /proc/net/tcp
 
 
 class ReservedPort:
-    """Reserves a port on 127.0.0.1 until `close`. Port 0 picks a free port. Raises OSError."""
+    """Reserves a port on `host` until `close`. Port 0 picks a free port. Raises OSError."""
 
-    __slots__ = ("_lock_socket", "_socket", "port")
+    __slots__ = ("_lock_socket", "_socket", "host", "port")
 
-    def __init__(self, port: int = 0) -> None:
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    def __init__(self, port: int = 0, host: str = LOOPBACK) -> None:
+        self.host = host
+        self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._socket.bind((LOOPBACK, port))
+            self._socket.bind((host, port))
             self.port: int = self._socket.getsockname()[1]
             self._lock_socket = _bind_lock_socket(self.port)
         except BaseException:
@@ -43,7 +46,7 @@ class ReservedPort:
 
     @property
     def address(self) -> str:
-        return f"{LOOPBACK}:{self.port}"
+        return join_address(self.host, self.port)
 
     def close(self) -> None:
         self._socket.close()
@@ -70,7 +73,7 @@ def _bind_lock_socket(port: int) -> socket.socket | None:
     return name
 
 
-def reserve(ports: Iterable[int]) -> list[ReservedPort]:
+def reserve(ports: Iterable[int], host: str = LOOPBACK) -> list[ReservedPort]:
     """Reserve all the given ports or none. Port 0 picks a free port. Raises an OSError that names the
     port.
     """
@@ -78,11 +81,9 @@ def reserve(ports: Iterable[int]) -> list[ReservedPort]:
         reserved: list[ReservedPort] = []
         for port in ports:
             try:
-                reserved.append(ReservedPort(port))
+                reserved.append(ReservedPort(port, host))
             except OSError as error:
-                raise OSError(
-                    error.errno, f"cannot use port {port} on {LOOPBACK}: {error.strerror}"
-                ) from None
+                raise OSError(error.errno, f"cannot use port {port} on {host}: {error.strerror}") from None
             undo.callback(reserved[-1].close)
         undo.pop_all()
         if sys.platform == "darwin":  # on macOS, a bound socket keeps others from listening on its port

@@ -12,6 +12,7 @@ import click
 from raftcoord.cli.exits import CommandError, Exit, interrupt, reject_on_windows
 from raftcoord.cli.output import echo_best_effort
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, PORT_DEFAULT
+from raftcoord.client.token_source import TOKEN_ENVIRONMENT
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.replica_process import ProcessState
 from raftcoord.local.shared_cluster import UP, register_cluster
@@ -49,27 +50,37 @@ More examples:
     help=f"Port of the first replica; 0 picks a free port.  [default: {PORT_DEFAULT}, or a free port if "
     "it is taken]",
 )
-def up(replicas: int, data_dir: str | None, port: int | None) -> None:
+@click.option(
+    "--host",
+    metavar="HOST",
+    help="Serve other machines on this hostname or IP address. Turns authentication on, and prints a token.",
+)
+def up(replicas: int, data_dir: str | None, port: int | None, host: str | None) -> None:
     """Run a local development cluster until interrupted.
 
     Prints the cluster address and restarts replicas that exit. `Client()` and the CLI discover the cluster
-    automatically when you run them on this machine. With --data-dir, the data is kept for the next run.
+    automatically when you run them on this machine, except with --host. With --data-dir, the data is kept
+    for the next run.
     """
     signal.signal(signal.SIGTERM, interrupt)
     try:
         port_preferred = PORT_DEFAULT if port is None else 0
-        with LocalCluster(replicas, data_dir, port=port or 0, port_preferred=port_preferred) as cluster:
+        with LocalCluster(
+            replicas, data_dir, port=port or 0, port_preferred=port_preferred, host=host
+        ) as cluster:
             echo_best_effort(
                 "1 replica is up. Ctrl-C stops it."
                 if replicas == 1
                 else f"{replicas} replicas are up. Ctrl-C stops them."
             )
             echo_best_effort(f"export {ADDRESS_ENVIRONMENT}={cluster.address}")
-            if not register_cluster(UP, cluster.address):
+            if cluster.token is not None:  # discovery is of no use: it supplies no token
+                echo_best_effort(f"export {TOKEN_ENVIRONMENT}={cluster.token}")
+            elif not register_cluster(UP, cluster.address):
                 echo_best_effort(
                     "Set this variable for your clients: they cannot discover this cluster automatically."
                 )
-            if not supports_peer_uid():
+            if cluster.token is None and not supports_peer_uid():
                 echo_best_effort(
                     "Other users of this machine can also connect until the cluster has a token."
                 )
