@@ -128,6 +128,7 @@ def min_timeout(first_s: float | None, second_s: float | None) -> float | None:
 
 _FUTURE: Final = "future"
 _VALUE: Final = "value"
+RECORD_MARKER: Final = pack_value(TAG) + pack_value(_FUTURE)  # follows the tuple header of every record
 
 
 class Record(NamedTuple):

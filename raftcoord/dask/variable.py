@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Coroutine
 from typing import Any, ClassVar, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -15,9 +16,9 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
-from raftcoord.dask.names import Record, decode, encode, min_timeout, seconds
-from raftcoord.objects.variable.operations import CompareAndSet, Delete, Get
-from raftcoord.protocol.errors import CallTimeout, Code
+from raftcoord.dask.names import RECORD_MARKER, Record, decode, encode, min_timeout, record_in, seconds
+from raftcoord.objects.variable.operations import CompareAndSet, Delete, Get, Swap
+from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion
 from raftcoord.protocol.public import public
 from raftcoord.sync.client import SyncClientBase
 
@@ -43,15 +44,23 @@ class StoredVariable(aio.Variable):
     _removing: asyncio.Task[Any] | None = None  # a `delete` that the caller may not have awaited
 
     async def swap(self, blob: bytes, record: Record | None, timeout: Timeout) -> Record | None:
-        """Set the value with compare-and-set. Return the record that it replaced, or None.
-
-        The first attempt assumes the cached state, which is usually current, so one request is enough.
+        """Set the value. Return the record that it replaced, or None.
 
         Args:
             record: the record in `blob`, or None for a plain value.
         """
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
         await self._wait_for_removal(deadline)
+        if not self._client._is_unsupported(Swap):
+            with contextlib.suppress(UnsupportedVersion):  # the cluster version was not known yet
+                replaced = await self._call(Swap(self._key, blob, RECORD_MARKER), deadline)
+                return None if replaced is None else record_in(replaced)
+        return await self._compare_and_swap(blob, record, deadline)
+
+    async def _compare_and_swap(
+        self, blob: bytes, record: Record | None, deadline: Deadline
+    ) -> Record | None:
+        """Implement `swap` for older clusters. It takes one request only if the cached state is current."""
         cached = self._cache.get(self._key)
         if cached is None:
             cached = await self._read_state(deadline.left_s() or None)  # cheaper than a rejected write

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 import threading
 import time
@@ -13,7 +14,8 @@ import pytest
 from distributed import Client, worker_client
 
 from raftcoord import aio
-from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable
+from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
+from raftcoord.dask.names import RECORD_MARKER, Record, encode
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import QueueClosed
@@ -121,7 +123,7 @@ def test_concurrent_dask_variable_sets_end_with_one_writers_last_value(client: C
     assert Variable(name).get() in last
 
 
-def test_dask_variable_set_takes_one_request_once_revision_is_cached(
+def test_dask_variable_set_takes_one_request(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[type[Operation[Any]]] = []
@@ -135,6 +137,10 @@ def test_dask_variable_set_takes_one_request_once_revision_is_cached(
 
     monkeypatch.setattr(aio.Client, "request", recording_request)
     Variable(name).set(0)
+    assert calls == [variables.Swap]
+    calls.clear()
+    monkeypatch.setattr(aio.Client, "cluster_version", 6)  # which needs a cached revision
+    Variable(name).set(0)
     assert calls == [variables.Get, variables.CompareAndSet]
     calls.clear()
     for value in range(3):
@@ -145,6 +151,18 @@ def test_dask_variable_set_takes_one_request_once_revision_is_cached(
     Variable(name).set(3)
     assert calls == [variables.CompareAndSet]
     assert Variable(name).get() == 3
+
+
+def test_concurrent_dask_variable_sets_return_each_replaced_future_once(client: Client, name: str) -> None:
+    records = [Record("k" * 10**digits, str(n)) for n in range(5) for digits in range(6)]
+    values = [value for record in records for value in (record, RECORD_MARKER)]  # a lookalike is no record
+
+    async def set_all(variable: Any) -> list[Record | None]:
+        return await asyncio.gather(*(variable.swap(encode(value), None, 60) for value in values))
+
+    variable = Variable(name)
+    variable.set(0)
+    assert sorted(filter(None, bridge.call(set_all(variable._object)))) == sorted(records)
 
 
 def test_dask_queue_delivers_higher_priority_first(client: Client, name: str) -> None:

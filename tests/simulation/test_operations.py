@@ -15,6 +15,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
+from raftcoord.objects.variable.operations import Swap
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
 from raftcoord.simulator.checks.oracle import Oracle
@@ -32,6 +33,7 @@ NOT_HERE = {
     *(ClaimLabelled, ClaimMany, Items),  # sent only to clusters before version 5
     ItemsExplained,  # sent only to clusters of version 5
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
+    Swap,  # sent in `dask_programs`, by a shared client that this test does not watch
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
     *(Append, CommitWithAppend),  # sent only by the HTTP gateway, and to clusters of version 5
 }

@@ -38,6 +38,7 @@ NEEDED: list[tuple[Operation[Any], str]] = [
     (variable.Delete(A), "w a/1"),
     (variable.Watch(A, 0), "r a/1"),
     (variable.Ttl(A), "r a/1"),
+    (variable.Swap(A, b"\x01", b"m"), "w a/1"),
     (variable.Touch(A, 1), "w a/1"),
     (variable.Reserve(A, 1, 1, 1, 0), "w a/1"),
     (queue.Put(A, [b"v"], OPTIONS, key=B), "w a/1 b/2"),

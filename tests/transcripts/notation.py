@@ -39,7 +39,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import Blob, Blobs, Name, Operation, WaitOperation, name_of
+from raftcoord.protocol.operation import Blob, Blobs, Key, Name, Operation, WaitOperation, name_of
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 from tests.support.machine_harness import apply_beside_snapshot
@@ -235,7 +235,7 @@ def _field(word: str, kind: Any) -> Any:
         return pack_name(word)
     if kind == Blobs:
         return _values(word)
-    if kind == Blob:
+    if kind in (Blob, Key):
         return pack_value(json.loads(word))
     if kind == variable.Condition:  # unset, @7 (at revision 7), or a value
         return None if word == "unset" else int(word[1:]) if word[0] == "@" else _field(word, Blob)

@@ -17,6 +17,7 @@ from raftcoord.protocol.operation import (
     Blob,
     Counter,
     Duration,
+    Key,
     Name,
     Needs,
     ReadOperation,
@@ -26,6 +27,7 @@ from raftcoord.protocol.operation import (
 )
 
 LIMIT_MAX: Final = 1_000_000_000  # the highest allowed rate limit
+MARKER_WITHIN_BYTES: Final = 64
 
 Versioned: TypeAlias = tuple[bytes, int]  # value, revision
 Condition: TypeAlias = Counter | Blob | None  # expected revision, expected value, or unset
@@ -140,3 +142,18 @@ class Reserve(WriteOperation[tuple[int, int]], tag=24):
     per_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)]
     cost: Annotated[int, Meta(ge=0, le=LIMIT_MAX)]
     wait_ms_max: Duration
+
+
+class Swap(WriteOperation[bytes | None], tag=25):
+    """Set the value. Returns the previous value if its first 64 bytes contain `marker`, and otherwise None.
+
+    The marker keeps values that the caller does not need out of the response and the session's result cache.
+    """
+
+    label: ClassVar[str] = "variable_swap"
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 7
+    stores: ClassVar[Stores] = Stores.DATA
+    name: Name
+    value: Blob
+    marker: Key

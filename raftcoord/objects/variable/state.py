@@ -26,6 +26,7 @@ from raftcoord.machine.sizes import OBJECT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
 from raftcoord.objects.variable.history import RecentChanges
 from raftcoord.objects.variable.operations import (
+    MARKER_WITHIN_BYTES,
     Add,
     CompareAndSet,
     Condition,
@@ -33,6 +34,7 @@ from raftcoord.objects.variable.operations import (
     Get,
     Reserve,
     Set,
+    Swap,
     Touch,
     Ttl,
     Watch,
@@ -124,6 +126,7 @@ class Variables(ObjectKind[Variable]):
         self.on(Set, self._set)
         self.on(Get, self._get)
         self.on(CompareAndSet, self._compare_and_set)
+        self.on(Swap, self._swap)
         self.on(Add, self._add)
         self.on(Delete, self._delete)
         self.on(Watch, self._watch)
@@ -194,6 +197,14 @@ class Variables(ObjectKind[Variable]):
             return self._assign(operation.name, operation.value, self._deadline_ms(operation.ttl_ms))
         current = self._current(operation.name)
         return int(Code.CONFLICT), None if current is None else current.state
+
+    def _swap(self, session: Session, sequence: int, operation: Swap) -> Result:
+        current = self._current(operation.name)
+        previous = None if current is None else current.value
+        code, payload = self._assign(operation.name, operation.value, 0)
+        if code != OK:
+            return code, payload
+        return OK, previous if previous and operation.marker in previous[:MARKER_WITHIN_BYTES] else None
 
     def _add(self, session: Session, sequence: int, operation: Add) -> Result:
         current = self._current(operation.name)

@@ -134,6 +134,12 @@ class Variables(ObjectKind):
             return Code.OK, self._assign(operation.name, operation.value, deadline_ms)
         return Code.CONFLICT, self.state(operation.name)
 
+    def do_swap(self, session_id: int, sequence: int, operation: ops.Swap) -> OperationResult:
+        previous, _ = self.state(operation.name) or (b"", None)
+        self._assign(operation.name, operation.value, None)
+        is_marked = previous and previous.find(operation.marker, 0, ops.MARKER_WITHIN_BYTES) >= 0
+        return Code.OK, previous if is_marked else None
+
     @staticmethod
     def _equal(left: bytes, right: bytes) -> bool:
         try:

@@ -38,6 +38,7 @@ MAKES: list[OfName] = [
     lambda name: variable.Set(name, V, ttl_ms=10, ephemeral=True),
     lambda name: variable.Add(name, V),
     lambda name: variable.CompareAndSet(name, None, V),
+    lambda name: variable.Swap(name, V, b"m"),
     lambda name: variable.Get(name),
     lambda name: queue.Put(name, [V]),
     lambda name: queue.Get(name, 1),
