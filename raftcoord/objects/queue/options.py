@@ -1,7 +1,8 @@
 """Queue options: their one internal form, `OptionMap`, and the arrays in which older operations carry them.
 
-To add an option, add a field to `OptionMap` with the cluster version that introduces it, and write its rule.
-Operations, conflicts, `Configure` and snapshots then handle it.
+To add an option, add a field to `OptionMap` just before `yields`, with the cluster version that introduces
+it, and write its rule. Operations, transactions, conflicts, `Configure` and snapshots then handle it.
+`UseReserve` carries only the options of cluster version 3, so task brokers must not declare a later option.
 
 Invariants:
   1. The state machine sees only `OptionMap`. `as_map` converts what an operation declares.
