@@ -3,6 +3,8 @@
 Today's tests change together with the code, so they can miss a change in behavior. The release's tests
 cannot. Each failure is run again on the release's own package, to tell a difference from a test that this
 machine cannot run. The exit code is 1 if `accepted.toml` lacks a difference.
+
+The CLI's golden file is compared line by line, so that one accepted difference hides no other.
 """
 
 from __future__ import annotations
@@ -10,18 +12,37 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from jepsen_tests.releases import PUBLISHED, ROOT, is_in_git_history
+from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT, is_in_git_history
 from tests.compatibility.release_records import ACCEPTED, matches
 
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
+GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
+
+
+def golden_lines(text: str) -> Counter[tuple[int, str]]:
+    """Return what a script sees of each command, by position: its exit code and its standard output."""
+    lines = Counter[tuple[int, str]]()
+    for position, block in enumerate(re.split(r"^(?=[#!] |(?:tty)?\$ )", text, flags=re.MULTILINE)):
+        command, *output = block.strip().split("\n")
+        code = output.pop() if output and output[-1].startswith("[exit ") else "[exit 0]"
+        piped = [line for line in output if line and command.startswith("$") and not line.startswith("2>")]
+        lines.update((position, f"cli.txt::{command} => {line}") for line in [*piped, code])
+    return lines
+
+
+def golden_differences(released: str, current: str) -> set[str]:
+    """Return an id for each line of the golden file that has changed or is gone."""
+    return {line for _, line in golden_lines(released) - golden_lines(current)}
 
 
 def failed_tests(tree: Path, package: Path, arguments: list[str]) -> set[str]:
@@ -41,15 +62,21 @@ def failed_tests(tree: Path, package: Path, arguments: list[str]) -> set[str]:
 def compare(tree: Path, package: Path, tests: list[str], options: list[str], accepted: list[str]) -> int:
     """Run the tests of the release in `tree` on `package`, print a report, and return the exit code."""
     released = (tree / "raftcoord").rename(tree.with_name("released"))
-    failed = failed_tests(tree, package, [*options, "--tb=short", *tests])
+    shutil.copy(Path(__file__).with_name("sampling.py"), tree)
+    golden = (tree / GOLDEN_FILE).read_text("utf-8")
+    failed = failed_tests(tree, package, [*options, "-p", "sampling", "--rewrite", "--tb=short", *tests])
+    changed = golden_differences(golden, (tree / GOLDEN_FILE).read_text("utf-8"))
     unexplained = {test for test in failed if not matches(test, accepted)}
     failing_anyway = set()
     if unexplained:
         print("\nRunning the failed tests on the release's own package:", flush=True)
-        failing_anyway = failed_tests(tree, released, [*options, "--tb=no", *sorted(unexplained)])
+        failing_anyway = failed_tests(
+            tree, released, [*options, "--rewrite", "--tb=no", *sorted(unexplained)]
+        )
+    unexplained |= {line for line in changed if not matches(line, accepted)}
     differences = unexplained - failing_anyway
     for heading, ids in {
-        "Accepted differences": failed - unexplained,
+        "Accepted differences": (failed | changed) - unexplained,
         "Not compared, because they also fail on the release's own package": unexplained & failing_anyway,
         "Differences to fix, or to explain in tests/compatibility/accepted.toml": differences,
     }.items():
@@ -62,7 +89,9 @@ def main() -> int:
     parser.add_argument("tests", nargs="*", default=SUITES, help="the release's test paths or test ids")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="select tests by name, as in pytest")
     parser.add_argument("--jobs", default="logical", help="number of pytest workers; 0 runs serially")
-    arguments, release = parser.parse_args(), list(PUBLISHED)[-1]
+    parser.add_argument("--share", type=float, default=1.0, help="run this share of the tests, such as 0.1")
+    parser.add_argument("--seed", default="0", help="chooses the tests for --share")
+    arguments, release = parser.parse_args(), EARLIER[-1]
     if not is_in_git_history(release):
         sys.exit(
             f"The Git history lacks release {release}. Use a full clone, or run `git fetch --unshallow`."
@@ -76,7 +105,8 @@ def main() -> int:
         subprocess.run(["git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, tree], check=True)
         subprocess.run(["git", "-C", tree, "checkout", "--quiet", "--detach", PUBLISHED[release]], check=True)
         print(f"Running the tests of {release} on the current package:", flush=True)
-        return compare(tree, ROOT / "raftcoord", arguments.tests, options, accepted)
+        sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
+        return compare(tree, ROOT / "raftcoord", [*sample, *arguments.tests], options, accepted)
 
 
 if __name__ == "__main__":

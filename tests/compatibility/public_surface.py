@@ -197,11 +197,18 @@ def typescript_facts(source: str, exported: Iterable[str]) -> Facts:
         yield from ((f"typescript {name}.{member}", True) for member in members(name))
 
 
+def client_sources() -> tuple[str, str]:
+    """Return the source code of the Go client and of the TypeScript client."""
+    go, typescript = (
+        "".join(file.read_text("utf-8") for file in sorted(ROOT.glob(files)) if "_test." not in file.name)
+        for files in ("clients/go/*.go", "clients/typescript/src/*.ts")
+    )
+    return go, typescript
+
+
 def client_facts(listed: Iterable[str]) -> Facts:
-    for file in ROOT.glob("clients/go/*.go"):
-        if not file.stem.endswith("_test"):
-            yield from go_facts(file.read_text("utf-8"))
-    source = "".join(file.read_text("utf-8") for file in sorted(ROOT.glob("clients/typescript/src/*.ts")))
+    go, source = client_sources()
+    yield from go_facts(go)
     yield from typescript_facts(source, [key.split()[1] for key in listed if key.startswith("typescript ")])
 
 

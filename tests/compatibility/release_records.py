@@ -24,8 +24,12 @@ def read_facts(release: str, record: str) -> dict[str, Any]:
     return json.loads((RECORDS / release / f"{record}.json").read_bytes())
 
 
+def read_packed(release: str, record: str) -> Any:
+    return msgspec.msgpack.decode(lzma.decompress((RECORDS / release / f"{record}.msgpack.xz").read_bytes()))
+
+
 def read_logs(release: str) -> list[list[tuple[bytes, bytes]]]:
-    return msgspec.msgpack.decode(lzma.decompress((RECORDS / release / "logs.msgpack.xz").read_bytes()))
+    return read_packed(release, "logs")
 
 
 def matches(name: str, patterns: list[str]) -> bool:

@@ -1,10 +1,14 @@
 """The current code keeps the public interfaces of every published release."""
 
+import re
+
 import click
 import msgspec
 import pytest
 
 from jepsen_tests.releases import PUBLISHED
+from tests.compatibility.cli_contract import SCRIPT, TOKEN_SCRIPT, printed_keys
+from tests.compatibility.client_signatures import go_signatures, signatures, typescript_signatures
 from tests.compatibility.public_surface import (
     LISTED,
     ROOT,
@@ -14,7 +18,7 @@ from tests.compatibility.public_surface import (
     typescript_facts,
 )
 from tests.compatibility.record_release import run_recorder
-from tests.compatibility.release_records import ACCEPTED, breaks, read_facts
+from tests.compatibility.release_records import ACCEPTED, breaks, matches, read_facts
 
 
 @pytest.fixture(scope="module")
@@ -23,10 +27,37 @@ def current():
     return msgspec.msgpack.decode(run_recorder(ROOT, "surface.json"))
 
 
-@pytest.mark.parametrize("release", PUBLISHED)
-def test_released_surface_is_unchanged(release, current):
-    if found := breaks(release, read_facts(release, "surface"), current):
+def assert_unchanged(record, current):
+    if found := [line for each in PUBLISHED for line in breaks(each, read_facts(each, record), current)]:
         pytest.fail("\n".join([*found, 'See "Compatibility" in CONTRIBUTING.md.']), pytrace=False)
+
+
+def test_released_surface_is_unchanged(current):
+    assert_unchanged("surface", current)
+
+
+def test_released_client_signatures_are_unchanged():
+    assert_unchanged("signatures", signatures())
+
+
+@pytest.mark.slow
+def test_released_exit_codes_and_json_keys_are_unchanged():
+    contract = msgspec.msgpack.decode(run_recorder(ROOT, "cli.json"))
+    assert_unchanged("cli", contract)
+    lines = filter(None, (SCRIPT + TOKEN_SCRIPT).splitlines())
+    assert not [line for line in lines if f"{line}: exit code" not in contract], "usage errors"
+
+
+def test_cli_keys_come_from_json_lines_and_indented_documents():
+    assert printed_keys('[text]\n{"a": 1}\n[\n {"b": {"c": 2}}\n]') == {".a", "[].b", "[].b.c"}
+
+
+def test_no_accepted_difference_waives_golden_file():
+    ids = [each for entry in ACCEPTED.get("test", []) for each in entry["ids"]]
+    assert not matches("tests/integration/test_cli_snapshots.py", ids)
+    assert not matches("tests/integration/test_cli_snapshots.py::test_cli_output_matches_golden_file", ids)
+    assert not [each for each in ids if each.startswith("cli.txt") and not re.search(r" => .*[^*]", each)]
+    assert not matches("cli.txt::$ raftcoord any => line", ids)
 
 
 def test_every_text_pattern_finds_names(current):
@@ -86,6 +117,9 @@ type Item[T any] struct {
 \tValue T
 \tlease string
 }
+func (q *Queue[T]) Move(
+\tfrom, to string, each func(a, b int),
+) (moved bool, err error) {
 """
 TYPESCRIPT = """
 class Base {
@@ -100,6 +134,7 @@ export class Queue<T> extends Base {
   ) {}
   async put(value: T): Promise<void> {}
   async *watch(): AsyncGenerator<T> {}
+  async take(count = 1, { waitMs }: { waitMs?: number } & Abortable = {}): Promise<T[]> {}
   #write(): void {}
 }
 """
@@ -121,3 +156,29 @@ def renaming_breaks_clients(name):
 
     renamed = (source.replace(name, f"{name}2") for source in (GO, TYPESCRIPT))
     return breaks("0.5.0", facts(GO, TYPESCRIPT), facts(*renamed))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_break"),
+    [
+        ("Value T", "Value *T", True),
+        ("to string", "to []byte", True),
+        ("moved bool, ", "", True),
+        ("from, to", "source string, target", False),
+        ("name: string", "name: symbol", True),
+        ("value: T", "value: T[]", True),
+        ("value: T", "value: T, key: string", True),
+        ("value: T", "item: T | null, key?: string", False),
+        ("count = 1", "count = 2", True),
+        ("Promise<T[]>", "Promise<T>", True),
+        ("waitMs?: number", "waitMs?: number; key: string", True),
+        ("waitMs?: number", "waitMs?: number; key?: string", False),
+    ],
+)
+def test_signatures_tell_client_breaks_from_additions(old, new, is_break):
+    def facts(go, typescript):
+        return dict([*go_signatures(go), *typescript_signatures(typescript, ["Queue"])])
+
+    assert old in GO + TYPESCRIPT
+    changed = facts(GO.replace(old, new), TYPESCRIPT.replace(old, new))
+    assert bool(breaks("0.5.0", facts(GO, TYPESCRIPT), changed)) == is_break
