@@ -22,7 +22,7 @@ SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,9 +30,9 @@ help: ## List the targets
 demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
 
-demo check test test-slow test-previous unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
+demo check test test-slow test-macos test-previous unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
 check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcripts
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
+	@$(MAKE) --no-print-directory --jobs=2 $(if $(filter output-sync,$(.FEATURES)),--output-sync=target) lint unit-tests
 
 unit-tests: $(VENV)/.installed
 	$(PYTEST) --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility tests/repository
@@ -44,6 +44,9 @@ test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed
 	$(PYTEST) $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
+
+test-macos: $(VENV)/.installed ## The quick unit tests under an emulation of macOS (TEST_ARGS selects)
+	$(PYTEST) -p tests.support.as_macos --quiet -m "not slow" $(or $(TEST_ARGS),$(IN_PARALLEL) tests/unit)
 
 test-previous: $(VENV)/.installed $(VENV)/.installed-schemathesis ## Run the previous release's own tests on this package, and list what differs (TEST_ARGS selects)
 	$(BIN)/python -m tests.compatibility.previous_release $(TEST_ARGS)

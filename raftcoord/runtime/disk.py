@@ -208,6 +208,11 @@ class RealFile:
 
     def _fill(self, start: int, end: int) -> None:
         """Fill a range with random bytes, which the file system cannot compress or deduplicate."""
+        if sys.platform != "win32":  # a write that cannot fit would first take the space of other processes
+            space = os.fstatvfs(self._descriptor)
+            missing_bytes = end - max(start, os.fstat(self._descriptor).st_blocks * _BLOCK_BYTES)
+            if space.f_blocks and missing_bytes > space.f_bfree * space.f_frsize:  # FUSE may report no size
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
         for offset in range(start, end, _FILL_BYTES):
             self.pwrite(os.urandom(min(_FILL_BYTES, end - offset)), offset)
         self.sync()  # some file systems report a full disk only now

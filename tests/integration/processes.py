@@ -7,8 +7,9 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import NamedTuple, TypeAlias
+
+import psutil
 
 CLI = (sys.executable, "-m", "raftcoord.cli")
 
@@ -52,7 +53,6 @@ def finished(process: subprocess.Popen[str]) -> tuple[int, str, str]:
 def is_alive(pid: int) -> bool:
     """Return whether a process is running. A zombie counts as dead."""
     try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return False
-    return status.rpartition(")")[2].split()[0] != "Z"

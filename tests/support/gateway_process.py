@@ -137,7 +137,7 @@ class GatewayProcess:
     def paused(self):
         self.process.send_signal(signal.SIGSTOP)
         try:
-            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
+            os.waitpid(self.process.pid, os.WUNTRACED)
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)

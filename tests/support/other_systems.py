@@ -76,7 +76,19 @@ def lacking(module: str, system: str) -> set[str]:
 
 def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("open", "os.listdir", "os.scandir") and f"{arguments[0]}/".startswith("/proc/"):
-        raise FileNotFoundError(2, "there is no /proc on this system", arguments[0])
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if not caller.startswith("psutil."):  # it has another backend on each system
+            raise FileNotFoundError(2, "there is no /proc on this system", arguments[0])
+
+
+def _refuse_what_macos_lacks(event: str, arguments: tuple[Any, ...]) -> None:
+    """Emulate macOS, which has no /dev/full, and only one IPv4 loopback address."""
+    if event == "open" and str(arguments[0]) == "/dev/full":
+        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM), arguments[0])
+    if event == "socket.bind" and isinstance(address := arguments[1], tuple):
+        host = str(address[0])
+        if host.startswith("127.") and host != "127.0.0.1":
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
 
 
 def _make_waits_uninterruptible() -> None:
@@ -188,6 +200,7 @@ def become(system: str) -> None:
     else:
         _emulate_xnu_pipes()
         _refuse_options_of_closed_sockets()
+        sys.addaudithook(_refuse_what_macos_lacks)
     for module in MODULES.split():
         there = importlib.import_module(module)
         for name in lacking(module, system) - KEPT.get(module, set()):

@@ -6,6 +6,7 @@ A skip would otherwise hide a whole suite whose tool failed to install.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final, TypeVar
@@ -27,6 +28,8 @@ ALLOWED_SKIPS: Final = {
     "because it can": "tests that a chaos test can skip",
     "RAFTCOORD_TEST_HISTORIES is not set": "Porcupine's histories are not in this repository",
 }
+if sys.platform != "linux":
+    ALLOWED_SKIPS["only Linux"] = "the test stage runs it on Linux"
 if os.geteuid() != 0:
     ALLOWED_SKIPS["only root can"] = "the test stage runs it as root"
 if not (Path(__file__).parents[2] / ".git").exists():

@@ -32,6 +32,7 @@ from raftcoord.objects.queue import operations as queues
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import VERSION_MARKER, pack_value
 from tests.support.backup_helpers import EMPTY, write_backup
+from tests.support.capabilities import needs_full_device
 from tests.support.fake_replica import Peer, answer, ok, scripted
 
 
@@ -39,7 +40,7 @@ class Stopped(Exception):
     """Breaks out of an infinite loop."""
 
 
-@pytest.fixture(params=["its reader has ended", "its disk is full"])
+@pytest.fixture(params=["its reader has ended", pytest.param("its disk is full", marks=needs_full_device)])
 def unwritable(request: pytest.FixtureRequest) -> Iterator[TextIO]:
     """A stream on which every write fails."""
     if request.param == "its disk is full":

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import pickle
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -28,6 +29,7 @@ from raftcoord.protocol.errors import CallTimeout, Code, NotConnected
 from raftcoord.protocol.values import pack_value
 from raftcoord.runtime import LoopNetwork, Runtime
 from tests.support.autojump_loop import LoopClock, let_pass, until
+from tests.support.capabilities import needs_loopback_range
 from tests.support.fake_replica import Network, Peer, elapsed, ok, refusal, unconnected, welcome
 from tests.support.server_harness import free_address, serving
 
@@ -177,6 +179,7 @@ async def test_slow_dns_delays_only_first_connection(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
+@needs_loopback_range
 async def test_leader_discovery_skips_dead_hosts_behind_one_dns_name(replicas: int) -> None:
     """A name may resolve to several replicas by port, and to several hosts of which only one serves."""
     network = Network()
@@ -316,6 +319,7 @@ async def test_client_without_address_follows_restarted_raftcoord_up(monkeypatch
             assert client.address == new.address
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the owner of a socket")
 async def test_client_without_address_refuses_cluster_of_other_os_user(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

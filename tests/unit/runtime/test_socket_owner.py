@@ -60,7 +60,8 @@ def test_peer_uid_reports_owner_of_open_loopback_socket(ends: tuple[socket.socke
 
 @on_linux
 @pytest.mark.usefixtures("lookup_method")
-@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can switch users")
+@on_linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
 def test_peer_uid_reports_other_user_that_owns_socket(ends: tuple[socket.socket, socket.socket]) -> None:
     first, accepted = ends
     with socket.create_server((accepted.getsockname()[0], 0), family=accepted.family) as listening:

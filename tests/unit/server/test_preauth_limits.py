@@ -29,6 +29,7 @@ from raftcoord.runtime.tls import (
 )
 from raftcoord.server.net import connection_table
 from tests.support.autojump_loop import LoopClock, jumping_loop, let_pass, until
+from tests.support.capabilities import needs_loopback_range
 from tests.support.server_harness import RawClient, free_address, serving, session_options
 
 
@@ -114,6 +115,7 @@ async def test_listener_resumes_accepting_after_fd_exhaustion(caplog: pytest.Log
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
+@needs_loopback_range
 async def test_abandoned_tls_handshakes_are_limited_per_address() -> None:
     """Each handshake costs CPU time, even if the peer disconnects halfway."""
     begun = 0
@@ -139,6 +141,7 @@ async def test_abandoned_tls_handshakes_are_limited_per_address() -> None:
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
+@needs_loopback_range
 async def test_stalled_handshakes_from_one_address_do_not_block_others() -> None:
     sent = client_hello()
 
@@ -295,6 +298,7 @@ async def test_established_connection_survives_event_loop_stall() -> None:
         assert await is_served(host, port)
 
 
+@needs_loopback_range
 async def test_pending_limit_evicts_from_address_with_most_connections() -> None:
     async with listening(pending_max=4) as (server, host, port):
         patient = await asyncio.open_connection(host, port, local_addr=("127.0.0.3", 0))
@@ -319,6 +323,7 @@ async def test_pending_connection_with_unread_data_is_not_evicted() -> None:
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
+@needs_loopback_range
 async def test_tls_handshakes_per_address_wait_for_earlier_client_hellos(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

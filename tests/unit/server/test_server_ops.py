@@ -30,6 +30,7 @@ from raftcoord.server.ops.status import is_ready, unready_reason
 from raftcoord.server.replica import ListenError, ReplicaServer
 from raftcoord.storage.errors import FatalError
 from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.capabilities import needs_loopback_range
 from tests.support.server_harness import (
     NAME,
     VALUE,
@@ -203,6 +204,7 @@ async def test_ops_port_reads_fragmented_request_and_times_out_incomplete_reques
     assert http_server.REQUEST_TIMEOUT_S <= jumping_loop().time() - began < http_server.REQUEST_TIMEOUT_S + 1
 
 
+@needs_loopback_range
 async def test_slowloris_flood_on_ops_port_evicts_only_its_own_address(server: ReplicaServer) -> None:
     patient_reader, patient = await open_http(server, source="127.0.0.3")
     patient.write(b"G")
@@ -216,6 +218,7 @@ async def test_slowloris_flood_on_ops_port_evicts_only_its_own_address(server: R
     assert b"200 OK" in await read_response(patient_reader)
 
 
+@needs_loopback_range
 async def test_idle_connections_do_not_delay_health_probe(server: ReplicaServer) -> None:
     for _ in range(3 * OPS_BOUNDS.pending_max):
         await open_http(server, source="127.0.0.2")

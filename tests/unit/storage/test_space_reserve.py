@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.runtime import RealDisk
+from raftcoord.runtime.disk import RealFile
 from raftcoord.storage import space_reserve
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_space, wait_for_space
@@ -155,7 +156,7 @@ def test_space_reserve_writes_incompressible_bytes_when_fallocate_is_sparse(
 ) -> None:
     """ZFS behaves like this, and also compresses zeros away. Release 0.1.0 left such files."""
     monkeypatch.setattr(
-        os, "posix_fallocate", lambda file, offset, length: os.truncate(file, offset + length)
+        os, "posix_fallocate", lambda file, offset, length: os.truncate(file, offset + length), raising=False
     )
     path = tmp_path / "reserve"
     path.touch()
@@ -182,12 +183,15 @@ async def test_space_reserve_fallback_to_written_bytes_is_logged_once(
     assert [text.split()[0] for text in caplog.messages] == ["reserve_written"]
 
 
-def test_space_reserve_allocates_and_releases_real_disk_blocks(tmp_path: Path) -> None:
+def test_space_reserve_allocates_and_releases_real_disk_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     held = Reserve(RealDisk(), str(tmp_path / "reserve"))
     held.allocate(1_000_000)
     assert (tmp_path / "reserve").stat().st_blocks * 512 >= 1_000_000
     assert held.release(300_000)
     assert (tmp_path / "reserve").stat().st_size == 700_000
+    monkeypatch.setattr(RealFile, "pwrite", lambda *_: pytest.fail("this would fill the disk"))
     with pytest.raises(OSError):  # the message depends on the file system
         held.allocate(2**62)
     assert (tmp_path / "reserve").stat().st_size == 700_000
