@@ -45,6 +45,11 @@ BEGIN = (
     "# `make generate` writes the lines from here on, from the classes in `objects` and the imports above.\n"
 )
 END = "# The generated lines end here.\n"
+FORMER_MEMBERS = {  # classes that have moved out of a package's `sync.py`
+    "raftcoord.objects.variable": (
+        "from raftcoord.objects.limit.sync import RateLimit  # noqa: F401 - pickles of 0.2.0 name it here\n"
+    ),
+}
 
 SPECIAL_METHODS = {
     "__aenter__": "__enter__",
@@ -141,7 +146,7 @@ class Folder:
         used = {node.id for node in nodes if isinstance(node, ast.Name)}
         used -= {node.arg for node in nodes if isinstance(node, ast.arg)} | self.homes.keys()
         imports = [f"from {self.names[name]} import {name}\n" for name in sorted(used & self.names.keys())]
-        return HEADER + "".join(imports) + self.text
+        return HEADER + "".join(imports) + FORMER_MEMBERS.get(self.name, "") + self.text
 
     def results(self) -> Names:
         """Return the result types that this package defines, such as `SemaphoreStatus`."""

@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, overload
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
+from raftcoord.objects.limit.sync import RateLimit  # noqa: F401 - pickles of 0.2.0 name it here
 from raftcoord.objects.variable import handle, service_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, Versioned
 from raftcoord.objects.variable.sync_base import SyncService, SyncVariable

@@ -1,0 +1,5 @@
+"""Pickles of release 0.1.0 name this module."""
+
+from raftcoord.dask.leases import Lock
+
+__all__ = ["Lock"]

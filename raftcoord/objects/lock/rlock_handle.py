@@ -1,0 +1,5 @@
+"""Pickles of release 0.1.0 name this module."""
+
+from raftcoord.objects.lock.handle import RLock
+
+__all__ = ["RLock"]
