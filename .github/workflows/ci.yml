@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, newcomer, slow, go, typescript, compatible, release, docs, simulate]
+        stage: [lint, test, macos, newcomer, slow, previous, go, typescript, compatible, release, docs, simulate]
     container: # as root on Debian, .ci/run installs what it needs; the image adds git and Node 20
       image: node:20-bookworm
       options: --init --privileged # the partition tests create network namespaces
@@ -33,3 +33,24 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2 # for actionlint, and the newest Python and Go
         if: matrix.stage == 'lint' || matrix.stage == 'newcomer' || matrix.stage == 'go'
       - run: .ci/run ${{ matrix.stage }}
+
+  readme: # the README's two commands, on the systems and Python versions that the stages above lack
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {os: macos-latest, python: "3.13"}
+          - {os: ubuntu-latest, python: "3.12"}
+          - {os: ubuntu-latest, python: "3.13"}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make demo
+      - run: make test
