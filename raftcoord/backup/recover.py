@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -222,6 +222,7 @@ def recover(
     data_dir: str,
     name: str,
     *,
+    peers: Mapping[str, str] | None = None,
     without_tokens: bool = False,
     without_schedules: bool = False,
     now_ms: int | None = None,
@@ -257,6 +258,7 @@ def recover(
         name,
         now_ms,
         predecessor=replica.cluster,
+        peers=peers,
         without_tokens=without_tokens,
         without_schedules=without_schedules,
     )

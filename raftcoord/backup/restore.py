@@ -21,7 +21,7 @@ import contextlib
 import datetime
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -72,6 +72,7 @@ def restore(
     data_dir: str,
     name: str,
     *,
+    peers: Mapping[str, str] | None = None,
     without_tokens: bool = False,
     without_schedules: bool = False,
     now_ms: int | None = None,
@@ -81,6 +82,7 @@ def restore(
     Args:
         data_dir: a new directory, or one without replica data.
         name: the name of the new cluster's only member.
+        peers: see `create_data_directory`.
         now_ms: overrides the wall clock, for tests.
 
     Raises:
@@ -113,6 +115,7 @@ def restore(
         name,
         now_ms,
         predecessor=predecessor,
+        peers=peers,
         without_tokens=without_tokens,
         without_schedules=without_schedules,
     )
@@ -127,6 +130,7 @@ def bootstrap_from_state(
     now_ms: int,
     *,
     predecessor: PredecessorCluster | None = None,
+    peers: Mapping[str, str] | None = None,
     without_tokens: bool = False,
     without_schedules: bool = False,
 ) -> NewCluster:
@@ -160,6 +164,7 @@ def bootstrap_from_state(
         term=term,
         slices=machine.begin_snapshot(),
         predecessor=predecessor,
+        peers=peers,
     )
     try:
         identity = asyncio.run(creation)
@@ -189,6 +194,7 @@ async def create_data_directory(
     term: int,
     slices: Iterator[bytes],
     predecessor: PredecessorCluster | None = None,
+    peers: Mapping[str, str] | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> str:
     """Create the data directory of a single-member cluster, and return the member's identity.
@@ -197,20 +203,24 @@ async def create_data_directory(
         index, term: the last entry that the state covers. The new log continues after it.
         slices: the serialized state, from `StateMachine.begin_snapshot`.
         predecessor: the cluster that the state comes from. Its members are never admitted.
+        peers: the peer addresses of the planned voters, by name. They join without an operator, and the
+            cluster serves once a majority of them has joined (`peers/split_brain_guard.py`).
 
     Raises:
         FatalError: the directory already holds a replica's data, or the disk failed.
     """
     predecessor = predecessor or PredecessorCluster()
+    others = {peer: address for peer, address in (peers or {}).items() if peer != name}
+    older = predecessor.voters or (("",) if others else ())  # without an entry, there is no probation
     data_directory = DataDirectory.create(
-        disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=predecessor.voters
+        disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=older
     )
     try:
         _create_journal(runtime, data_directory, index, term, segment_bytes)
         store = SnapshotStore.open(disk=runtime.disk, directory=data_directory.snapshot_directory)
         members = (
-            restored_membership(name, data_directory.identity, predecessor.identities).encode()
-            if predecessor.identities
+            restored_membership(name, data_directory.identity, predecessor.identities, others).encode()
+            if predecessor.identities or others
             else b""
         )
         await store.write(index, term, slices, members)

@@ -52,6 +52,7 @@ _SECTIONS: Final = {
     },
     "Cluster commands": {
         "serve": "cluster",
+        "init": "initialize",
         "http": "http",
         "status": "status",
         "top": "top",

@@ -233,6 +233,16 @@ def _late_schedules(summary: dict[str, Any], commands: CommandFormatter) -> Iter
             yield Problem(text, False, commands("schedule", "ls"))
 
 
+def _setup_stage(rows: list[dict[str, Any]]) -> str:
+    """Say why replicas that await `init` or follow a restore have no leader; "" for any other replicas."""
+    reachable = [row for row in rows if row["reachable"]]
+    if reachable and all(row.get("bootstrap") == "manual" and not row["formed"] for row in reachable):
+        return "no replica that responded has data"
+    if any(row.get("expected") and row["missing"] and not row["peers"] for row in reachable):
+        return "the restored cluster is waiting for its peers"
+    return ""
+
+
 def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
     if summary["problem"]:
         yield Problem(summary["problem"], True)
@@ -249,7 +259,9 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
     if summary["leader"] is None:
         verb = "is" if 1 in (summary["reachable"], len(rows)) else "are"
         count = f"{summary['reachable']} of {count_text(len(rows), 'replica')} {verb} reachable"
-        if summary["reachable"]:
+        if stage := _setup_stage(rows):
+            yield Problem(f"There is no leader, so clients are blocked: {stage}", True)
+        elif summary["reachable"]:
             yield Problem(f"There is no leader, so clients are blocked: {count}", True)
         else:
             others = ". Try other replicas with --address HOST:PORT,…" if len(rows) == 1 else ""

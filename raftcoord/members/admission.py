@@ -46,7 +46,8 @@ class Admission:
 
     Attributes:
         rivals: the hellos of the rivals found during probation, by identity (`peers/split_brain_guard.py`).
-        is_address_claimed: whether a rival has a member at this replica's address.
+        is_address_claimed: whether a rival has a member at the address of this replica or a planned peer.
+        awaited_peers: the planned peers that probation is waiting for, by name, with what was found there.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Admission:
         self.lineage = lineage
         self.rivals: dict[str, PeerHello] = {}
         self.is_address_claimed = False
+        self.awaited_peers: dict[str, str] = {}
 
     def __repr__(self) -> str:
         return f"<Admission of {self._directory.id} guarded={self.requires_preauth}>"
@@ -160,6 +162,20 @@ class Admission:
         """Whether this replica was restored, and has yet to decide whether it may serve."""
         return bool(self._directory.owner.older)
 
+    @property
+    def planned_peers(self) -> dict[str, str]:
+        """The addresses of the other `peers` of `restore --config`, by name; empty after probation."""
+        expected = self._membership_log.latest.expected if self.is_on_probation else ()
+        return {each.name: each.peer_address for each in expected}
+
+    def record_occupant(self, hello: PeerHello) -> None:
+        """Record the replica at a planned peer's address as a rival, if it belongs to another cluster."""
+        # Otherwise: r1 and r2 are both restored, r3 joins r1, and r2 is forgotten. Weeks later r3 loses its
+        # disk and joins r2, which evicts the leader r1.
+        if self.is_foreign(hello) and len(self.rivals) < NAMES_MAX:
+            self.is_address_claimed = True
+            self.rivals[hello.identity] = hello
+
     def record_if_rival(self, hello: PeerHello, own_address: str, *, has_dialled: bool) -> None:
         """Record an authenticated sender if its cluster must not serve beside this one.
 
@@ -191,8 +207,18 @@ class Admission:
             self._bootstrap.is_bootstrapped
             and hello.proves_first
             and not (hello.joins or hello.members or hello.identity in self._membership_log.removed)
-            and all(member.name != hello.name for member in self._membership_log.latest.members)
+            and (
+                all(member.name != hello.name for member in self._membership_log.latest.members)
+                or (self._bootstrap.is_manual and self._replaces_elsewhere(hello))
+            )
         )
+
+    def _replaces_elsewhere(self, hello: PeerHello) -> bool:
+        """Whether the sender is approved to replace a member at another address, so no member dials it."""
+        membership = self._membership_log.committed
+        approval = find_expected(membership, hello.contact)
+        old = None if approval is None else membership.find(approval.replaces)
+        return old is not None and not is_same_host(old.peer_address, hello.peer_address)
 
     def expects_joiner(self, receiver: str, newcomer: PeerHello | None) -> bool:
         """Whether a committed membership request replaces `receiver` or admits `newcomer`."""
@@ -269,9 +295,13 @@ class Admission:
     def _initial_member_rejection(self, hello: PeerHello) -> str | None:
         own = self._directory
         if hello.members and own.name not in hello.members:
+            step = (
+                "wait to be admitted, or see `raftcoord status`"
+                if self._bootstrap.is_manual
+                else "start with an empty data directory and --join"
+            )
             return (
-                f"the cluster of {hello.sender!r} was bootstrapped without {own.name!r}: to join it, "
-                "start with an empty data directory and --join"
+                f"the cluster of {hello.sender!r} was bootstrapped without {own.name!r}: to join it, {step}"
             )
         # Different initial configurations can have disjoint quorums, and so elect two leaders.
         if not hello.members and sorted(hello.names) != self._bootstrap.names:
@@ -288,6 +318,8 @@ class Admission:
         if not hello.joins:
             if hello.name in self._bootstrap.identities:
                 return None
+            if self._bootstrap.is_manual:
+                return f"replica {hello.name!r} has no data, and has not been admitted yet"
             return (
                 f"replica {hello.name!r} is trying to bootstrap a cluster that already exists: start "
                 "it with --join"
@@ -309,7 +341,7 @@ class Admission:
         address, steps = approval.peer_address, []
         if is_same_host(hello.peer_address, old.peer_address):
             steps.append(f"set {name} to {address} in its `peers`, instead of {hello.peer_address}")
-        if not hello.joins:
+        if not (hello.joins or self._bootstrap.is_manual):
             steps.append("set `join` to a member's peer address")
         expectation = f"the cluster expects the replacement of {name!r} at {address}"
         return f"{expectation}: {', '.join(steps)}, and restart it" if steps else ""

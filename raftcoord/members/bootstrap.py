@@ -10,10 +10,15 @@ A replica that is configured without peers bootstraps a cluster alone. If it has
 which it belonged to a larger cluster, that would be a split brain: both clusters would grant the same locks.
 So it first waits for an objection period, in which members of the larger cluster can reach it.
 
+With *manual* bootstrap, replicas exchange identities as usual, but create no cluster until `raftcoord init`
+requests it (`admin/initialize.py`).
+
 Invariants:
   1. A replica learns an identity from its owner, or from a bootstrapped member that knows this replica's
      identity.
   2. The identities are durable before this replica counts as bootstrapped, and never change after that.
+  3. With manual bootstrap, a replica stores only identities that a request names or that a peer has stored.
+     A refused request is forgotten, or it could create a cluster days later.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftcoord.members.membership import Membership, initial_membership
+from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.runtime import Clock
 from raftcoord.storage.data_directory import DataDirectory
 
@@ -38,6 +44,7 @@ class Bootstrap:
     Args:
         names: the initial members, including this replica; ignored if it joins an existing cluster.
         clock: times the objection period of a replica that bootstraps alone; None skips that period.
+        is_manual: whether only `create_cluster` may create a cluster.
 
     Attributes:
         has_bootstrapped: whether the cluster was bootstrapped while this process ran.
@@ -50,8 +57,15 @@ class Bootstrap:
     """
 
     def __init__(
-        self, directory: DataDirectory, name: str, names: list[str], clock: Clock | None = None
+        self,
+        directory: DataDirectory,
+        name: str,
+        names: list[str],
+        clock: Clock | None = None,
+        *,
+        is_manual: bool = False,
     ) -> None:
+        self.is_manual = is_manual
         self._directory = directory
         self._clock = clock
         self.rejoin_advice = ""
@@ -92,8 +106,9 @@ class Bootstrap:
 
     @property
     def objection_remaining_s(self) -> float:
-        """The time left before this replica may bootstrap alone; 0 if no objection period applies."""
-        if self._clock is None or self.joins or self.is_bootstrapped or self.names != [self._directory.name]:
+        """The time left before this replica may create a cluster; 0 if no objection period applies."""
+        has_period = self.is_manual or self.names == [self._directory.name]
+        if self._clock is None or self.joins or self.is_bootstrapped or not has_period:
             return 0.0
         if self.rejoin_advice:  # a cluster has claimed this replica, so the period never ends
             return OBJECTION_PERIOD_S
@@ -117,9 +132,10 @@ class Bootstrap:
             return
         if recorded:  # take all of them: after a move, the settings may list only some
             self.identities, self.names = dict(recorded), sorted(recorded)
+            self._store_members()
         elif name in self.names:
             self.identities[name] = identity
-        self.maybe_bootstrap()
+            self.maybe_bootstrap()
 
     def on_peer_down(self, peer: str) -> None:
         """Forget a disconnected peer's identity, unless bootstrap is complete.
@@ -140,17 +156,32 @@ class Bootstrap:
         else:
             self.learn_identity("", "", recorded)
 
-    def maybe_bootstrap(self) -> None:
-        """Store the initial members once all are known and the objection period is over."""
+    @property
+    def can_create_cluster(self) -> bool:
+        """Whether all initial members are known and the objection period is over."""
         # Require every initial member, not just a quorum. Otherwise: r1 and r2 bootstrap and commit writes,
         # r2 is wiped, and r2 and r3 bootstrap a second cluster from the same settings.
-        if (
-            not self.is_bootstrapped
-            and self.names
-            and not self.missing_members
-            and not self.objection_remaining_s
-        ):
-            self._directory.record_members({name: self.identities[name] for name in self.names})
-            self.has_bootstrapped = not self.joins
-            level, event = (logging.INFO, "joins") if self.joins else (logging.WARNING, "new_cluster")
-            logger.log(level, "%s founders=%s", event, ",".join(self.names))
+        return not (self.is_bootstrapped or self.joins or self.missing_members or self.objection_remaining_s)
+
+    def maybe_bootstrap(self) -> None:
+        """Create the cluster if that is possible and needs no request."""
+        if not self.is_manual and self.can_create_cluster:
+            self._store_members()
+
+    def create_cluster(self, members: Mapping[str, str]) -> None:
+        """Create the cluster on request, unless it exists with these identities.
+
+        Raises:
+            RequestImpossible: the peers have changed since `members` were checked.
+            DataDirectoryError: the disk failed.
+        """
+        if self.can_create_cluster and members == self.identities:
+            self._store_members()
+        elif not self.is_bootstrapped or members != self.stored_identities:
+            raise RequestImpossible("the replicas have changed since they were checked; try again")
+
+    def _store_members(self) -> None:
+        self._directory.record_members({name: self.identities[name] for name in self.names})
+        self.has_bootstrapped = not self.joins
+        level, event = (logging.INFO, "joins") if self.joins else (logging.WARNING, "new_cluster")
+        logger.log(level, "%s founders=%s", event, ",".join(self.names))

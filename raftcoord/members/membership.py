@@ -143,14 +143,21 @@ def initial_membership(identities: Mapping[str, str]) -> Membership:
     )
 
 
-def restored_membership(name: str, identity: str, predecessor_identities: Collection[str]) -> Membership:
+def restored_membership(
+    name: str, identity: str, predecessor_identities: Collection[str], peers: Mapping[str, str]
+) -> Membership:
     """Return the single-member configuration of a restored cluster.
 
     Args:
         predecessor_identities: the known identities in the original cluster, which are recorded as removed.
+        peers: the peer addresses of the other planned voters, by name. They are approved to join.
     """
     removed = tuple(RemovedMember("", each) for each in sorted(predecessor_identities)[-REMOVED_MAX:])
-    return replace(initial_membership({name: identity}), removed=removed)
+    expected = tuple(
+        ExpectedMember(name=peer, peer_address=address, standing="joining")
+        for peer, address in sorted(peers.items())
+    )
+    return replace(initial_membership({name: identity}), expected=expected, removed=removed)
 
 
 def is_changing(member: Member) -> bool:

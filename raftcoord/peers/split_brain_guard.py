@@ -14,17 +14,24 @@ active (`PeerTransport.poll_roll_call`).
 Both sides listen before they dial. So an old replica that restarts is counted, or else evicted before it
 votes, unless the restored replica is down or does not respond within the election timeout.
 
+After `restore --config`, the other `peers` are *planned peers*, which join without an operator. Probation
+then also counts any other cluster at their addresses as a rival, and lasts until a majority of `peers` has
+joined. A data directory stores its cluster once (`members/bootstrap.py`, invariant 2), and majorities
+intersect. So unless a directory is wiped in between, at most one of several restores on the same hosts ever
+serves, and only after a predecessor on those hosts has lost its quorum. That holds in any network partition.
+
 Invariants:
   1. A replica's claim to belong to a cluster is trusted only after it has authenticated.
   2. A probe stores nothing on either side.
   3. A replica on probation evicts no rival.
+  4. A planned peer counts as joined only if its own hello shows that it has durably stored this cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftcoord.members.address_book import AddressBook
@@ -88,23 +95,54 @@ async def find_rivals(
 
     A cluster that the backup does not know is found only when it dials us, which takes up to
     `OBJECTION_PERIOD_S`. If the rivals are a minority, the rest may be restarting, so probation continues for
-    up to `PREDECESSOR_RESTART_S`.
+    up to `PREDECESSOR_RESTART_S`. The wait for planned peers has no time limit.
     """
     own_address, started_at = handshake.address_book.own_address, runtime.clock.now()
     while True:
-        probed, hellos = {own_address, ""}, [*admission.rivals.values()]
-        while to_probe := {*directory.owner.older, *_addresses_in(hellos)} - probed:
-            probed |= to_probe
-            probes = (_probe(address, handshake, runtime.network) for address in sorted(to_probe))
-            for hello in filter(None, await asyncio.gather(*probes)):
-                hellos.append(hello)
-                admission.record_if_rival(hello, own_address, has_dialled=False)
+        found = await _probe_all(directory, admission, handshake, runtime.network)
+        admission.awaited_peers = _awaited_peers(directory, admission.planned_peers, found)
         has_quorum = _rivals_have_quorum(directory, admission)
         wait_s = PREDECESSOR_RESTART_S if admission.rivals and not has_quorum else OBJECTION_PERIOD_S
         is_decided = has_quorum and _takes_their_place(directory, admission, own_address)
-        if is_decided or runtime.clock.now() - started_at >= wait_s:
+        if is_decided or (runtime.clock.now() - started_at >= wait_s and not admission.awaited_peers):
             return
         await asyncio.sleep(PROBE_INTERVAL_S)
+
+
+async def _probe_all(
+    directory: DataDirectory, admission: Admission, handshake: Handshake, network: Network
+) -> dict[str, PeerHello]:
+    """Probe old voters, planned peers and the members they know. Record rivals; return hellos by address."""
+    own_address, planned = handshake.address_book.own_address, admission.planned_peers.values()
+    probed, hellos = {own_address, ""}, [*admission.rivals.values()]
+    found = {}
+    while addresses := sorted({*directory.owner.older, *planned, *_addresses_in(hellos)} - probed):
+        probed.update(addresses)
+        responses = await asyncio.gather(*(_probe(address, handshake, network) for address in addresses))
+        for address, hello in zip(addresses, responses, strict=True):
+            if hello is not None:
+                found[address] = hello
+                hellos.append(hello)
+                admission.record_if_rival(hello, own_address, has_dialled=False)
+                if address in planned:
+                    admission.record_occupant(hello)
+    return found
+
+
+def _awaited_peers(
+    directory: DataDirectory, planned: Mapping[str, str], found: Mapping[str, PeerHello]
+) -> dict[str, str]:
+    """Describe each planned peer that has not joined; none once this replica and the rest are a majority."""
+    # A connection proves nothing (invariant 4): r1 welcomes r3 and counts the link as up, r3 loses power
+    # before it stores r1's cluster, and then joins a second restore on r2. Both restores would serve.
+    awaited = {}
+    for name, address in planned.items():
+        hello = found.get(address)
+        if hello is None or hello.name != name or not hello.members:
+            awaited[name] = "has not joined; start it with an empty data directory"
+        elif hello.members != directory.members:
+            awaited[name] = "has the data of another cluster; stop it and move its data directory away"
+    return awaited if 2 * len(awaited) > len(planned) else {}
 
 
 def check_rivals(directory: DataDirectory, admission: Admission, own_address: str) -> None:

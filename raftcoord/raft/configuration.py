@@ -294,8 +294,31 @@ class Configuration:
             return needs
         return [*needs, f"{source}. Start the other replicas. If no leader is elected, {RECOVER_ALL}"]
 
+    def check_bootstrap(self) -> tuple[dict[str, str], str]:
+        """Implement `Engine.check_bootstrap`."""
+        bootstrap = self._bootstrap
+        if bootstrap.can_create_cluster:
+            return dict(bootstrap.identities), ""
+        if bootstrap.is_bootstrapped:
+            return {}, "already has data"
+        if bootstrap.rejoin_advice:
+            return {}, (
+                "has lost its data, and an existing cluster has claimed it but not admitted it again. Run "
+                "`raftcoord status` on the other replicas. If most of them have lost their data, use "
+                "`raftcoord recover`. If that cluster was deleted on purpose, restart this replica"
+            )
+        if bootstrap.joins or bootstrap.missing_members:
+            return {}, f"is waiting for {'; '.join(self.waiting_for(has_leader=False))}"
+        return {}, "has just started, and an existing cluster may still claim it"
+
     def _describe_needs(self, *, has_leader: bool) -> list[str]:
         bootstrap = self._bootstrap
+        if planned := self._admission.planned_peers:
+            awaited = self._admission.awaited_peers
+            return [
+                f"a majority of `peers` to join the restored cluster: {name} ({planned[name]}) {problem}"
+                for name, problem in awaited.items()
+            ] or ["the search for replicas of the old cluster to end"]
         if bootstrap.is_bootstrapped:
             if not self._elections.is_active:
                 return self._describe_unconfirmed()
@@ -304,7 +327,12 @@ class Configuration:
             return [bootstrap.rejoin_advice]
         if bootstrap.joins:
             return [f"a cluster to join: {self._disconnect_reason(ANY_PEER)}"]
-        if wait_s := bootstrap.objection_remaining_s:
+        if bootstrap.is_manual and not bootstrap.missing_members:
+            return [
+                "`raftcoord init`, because no replica has data. If this cluster has run before, mount its "
+                "data directories or restore a backup instead"
+            ]
+        if not bootstrap.is_manual and (wait_s := bootstrap.objection_remaining_s):
             return [
                 f"members of an existing cluster; bootstrapping a new cluster in {ceil(wait_s)} s if "
                 "none objects"

@@ -36,7 +36,6 @@ from raftcoord.members.diagnosis import diagnose_rollback
 from raftcoord.members.eligibility_actions import apply_policy
 from raftcoord.members.membership import MembershipChange, name_of
 from raftcoord.peers import messages as m
-from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.split_brain_guard import check_join_target, check_rivals, find_rivals
 from raftcoord.peers.transport import PEER_PORT_FDS, PeerTransport
 from raftcoord.raft.applier import Applier
@@ -62,12 +61,11 @@ from raftcoord.raft.read_index import FollowerReadRounds, LeaderReadRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
 from raftcoord.raft.scrubber import Scrubber
-from raftcoord.raft.startup import own_contact, recover
+from raftcoord.raft.startup import make_handshake, own_contact, recover
 from raftcoord.raft.turns import BackgroundTasks, DeadlineTimer
 from raftcoord.runtime import Runtime, busy_parts
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
-from raftcoord.runtime.tls import Certificate
 from raftcoord.storage.data_directory import Excluded, RestartRequired
 from raftcoord.storage.eligibility import Condition
 from raftcoord.storage.errors import FatalError
@@ -155,10 +153,16 @@ class RaftEngine:
                 network=self._runtime.network,
             )
         await self._transport.start()
-        if recovered.admission.is_on_probation:
-            await find_rivals(recovered.directory, recovered.admission, handshake, self._runtime)
-            if self._running:  # otherwise the peer port closed early, and rivals may have been missed
-                check_rivals(recovered.directory, recovered.admission, address_book.own_address)
+        if recovered.admission.planned_peers:  # an unbounded wait must not block status requests or SIGTERM
+            self._background.spawn(self._pass_probation())
+        elif recovered.admission.is_on_probation:
+            await self._pass_probation()
+
+    async def _pass_probation(self) -> None:
+        directory, admission = self._recovered.directory, self._recovered.admission
+        await find_rivals(directory, admission, self._transport.handshake, self._runtime)
+        if self._running:  # otherwise the peer port closed early, and rivals may have been missed
+            check_rivals(directory, admission, self._own_contact.peer_address)
 
     def _build_log(self) -> None:
         """Create the components for elections, replication, applying and storage."""
@@ -208,25 +212,11 @@ class RaftEngine:
         recovered = self._recovered
         own = self._own_contact
         address_book = AddressBook(own.peer_address, config.peers, own.folder)
-        handshake = Handshake(
-            name=config.name,
-            identity=recovered.directory.identity,
-            client_address=config.client_address,
-            secret=config.secret,
-            secret_old=config.secret_old,
-            certificate=Certificate(config.tls, runtime.clock),
-            bootstrap=recovered.bootstrap,
-            admission=recovered.admission,
-            membership_log=recovered.membership_log,
-            boot_history=recovered.boot_history,
-            rng=runtime.rng,
-            address_book=address_book,
-        )
         self._transport = PeerTransport(
             addresses={},
             join=config.join or [each for each in recovered.directory.owner.join if each != own.peer_address],
             listen=config.listen or config.peers[config.name],
-            handshake=handshake,
+            handshake=make_handshake(config, runtime, recovered, address_book),
             runtime=runtime,
             listener=self,
             frame_bytes_max=config.entry_bytes_max + _FRAME_OVERHEAD_BYTES,
@@ -579,6 +569,19 @@ class RaftEngine:
         finally:
             self._wake()
 
+    def check_bootstrap(self) -> tuple[dict[str, str], str]:
+        return self._configuration.check_bootstrap() if self._running else ({}, "is not running")
+
+    def bootstrap(self, members: Mapping[str, str]) -> None:
+        if not self._running:
+            raise FatalError("the engine is not running")
+        try:
+            self._recovered.bootstrap.create_cluster(members)
+        except FatalError as error:
+            self.fail(error)
+            raise
+        self._request_tick()
+
     async def snapshot(self) -> int:
         if not self._running:
             raise FatalError("the engine is not running")
@@ -631,6 +634,7 @@ class RaftEngine:
                 (each.name, each.peer_address) for each in recovered.membership_log.latest.expected
             ),
             missing=tuple(self._configuration.waiting_for(has_leader=leader is not None)),
+            manual_bootstrap=bootstrap.is_manual,
             founded=tuple(sorted(bootstrap.stored_identities)) if bootstrap.has_bootstrapped else (),
             founders=dict(bootstrap.stored_identities),
             disk_checked_ago_s=self._scrubber.last_scrub_age_s,

@@ -127,6 +127,7 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):
     secret_old: str | None = None  # also accepted during secret rotation
     tls: TlsFiles = NO_FILES
     join: tuple[str, ...] = ()
+    manual_bootstrap: bool = False  # only `Engine.bootstrap` creates a cluster
     found: bool = False  # bootstrap a single-replica cluster without the objection period
     listen: str | None = None  # bind address of the peer port; defaults to this replica's entry in `peers`
     heartbeat_ms: int = 75
@@ -202,6 +203,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     standing: Suffrage | None = "voter"
     expected: tuple[tuple[str, str], ...] = ()
     missing: tuple[str, ...] = ()
+    manual_bootstrap: bool = False
     founded: tuple[str, ...] = ()
     founders: Mapping[str, str] = {}
     disk_checked_ago_s: float | None = None
@@ -388,6 +390,17 @@ class Engine(Protocol):
             NotLeaderError: this replica is not the leader, or lost leadership. The change may still take
                 effect.
             RequestImpossible: the change is unsafe or invalid. Nothing was changed.
+        """
+
+    def check_bootstrap(self) -> tuple[dict[str, str], str]:
+        """Return (the identities that `bootstrap` would accept now, ""), or else ({}, the obstacle)."""
+
+    def bootstrap(self, members: Mapping[str, str]) -> None:
+        """Create a cluster with these initial members, unless it exists.
+
+        Raises:
+            RequestImpossible: `check_bootstrap` no longer returns these identities.
+            FatalError: the engine is not running, or the disk failed.
         """
 
     async def snapshot(self) -> int:

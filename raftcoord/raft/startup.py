@@ -15,15 +15,18 @@ from typing import Final
 
 import msgspec
 
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.diagnosis import diagnose_corruption
 from raftcoord.members.eligibility_actions import apply_policy
 from raftcoord.members.membership import Contact
 from raftcoord.members.membership_log import MembershipLog
+from raftcoord.peers.handshake import Handshake
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.raft.lost_tail import continue_without_tail
 from raftcoord.runtime import Disk, Runtime
+from raftcoord.runtime.tls import Certificate
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory, MetadataFileDamaged, RestartRequired
 from raftcoord.storage.eligibility import Action
@@ -126,6 +129,26 @@ def own_contact(config: EngineConfig, identity: str, disk: Disk) -> Contact:
     return Contact(config.name, identity, address, config.client_address, data_dir)
 
 
+def make_handshake(
+    config: EngineConfig, runtime: Runtime, recovered: RecoveredState, address_book: AddressBook
+) -> Handshake:
+    """Return the handshake with which the recovered replica introduces itself to its peers."""
+    return Handshake(
+        name=config.name,
+        identity=recovered.directory.identity,
+        client_address=config.client_address,
+        secret=config.secret,
+        secret_old=config.secret_old,
+        certificate=Certificate(config.tls, runtime.clock),
+        bootstrap=recovered.bootstrap,
+        admission=recovered.admission,
+        membership_log=recovered.membership_log,
+        boot_history=recovered.boot_history,
+        rng=runtime.rng,
+        address_book=address_book,
+    )
+
+
 def _load_state(
     config: EngineConfig,
     runtime: Runtime,
@@ -157,7 +180,9 @@ def _load_state(
         # After the journal: a single replica may bootstrap here, and a crash must not leave a bootstrapped
         # directory without a journal.
         clock = None if config.found else runtime.clock
-        bootstrap = Bootstrap(directory, config.name, list(config.peers), clock)
+        bootstrap = Bootstrap(
+            directory, config.name, list(config.peers), clock, is_manual=config.manual_bootstrap
+        )
         membership_log = MembershipLog(
             journal,
             bootstrap.initial_members,

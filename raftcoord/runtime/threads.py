@@ -37,7 +37,7 @@ def _import_thread_pool() -> None:
 _import_thread_pool()
 
 
-def _start(function: Callable[[], _T]) -> Future[_T]:
+def start_thread(function: Callable[[], _T]) -> Future[_T]:
     """Call a function on a new daemon thread, and return a future for its result."""
     future: Future[_T] = Future()
     future.set_running_or_notify_cancel()
@@ -57,7 +57,7 @@ async def run_in_thread(function: Callable[[], _T]) -> _T:
     try:
         future = asyncio.get_running_loop().run_in_executor(None, function)
     except RuntimeError:
-        future = asyncio.wrap_future(_start(function))
+        future = asyncio.wrap_future(start_thread(function))
     return await future
 
 
@@ -75,7 +75,7 @@ def map_in_threads(function: Callable[[_T], _R], items: Sequence[_T], threads_ma
             results[index] = function(item)
 
     try:
-        for worker in [_start(work) for _ in range(min(len(items), threads_max))]:
+        for worker in [start_thread(work) for _ in range(min(len(items), threads_max))]:
             worker.result()
     finally:
         remaining.clear()

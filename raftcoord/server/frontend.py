@@ -131,7 +131,7 @@ class Frontend:
         self._keyring = Keyring(machine, self.batcher, Sealer(config.client_secrets))
         self._authorizer = Authorizer(machine, config, is_embedded=is_embedded)
         self.reads = Reads(engine, machine, self._authorizer, metrics, clock)
-        self.admin = self._make_admin()
+        self.admin = self._make_admin(config.backup_dir)
         self._control = self._make_control(status)
         requests = self._make_requests(config)
         self.deferred_watches = requests.deferred_watches
@@ -246,7 +246,7 @@ class Frontend:
         self._machine.is_unreadable = scheduler.is_unreadable
         return scheduler
 
-    def _make_admin(self) -> AdminApi:
+    def _make_admin(self, backup_dir: str) -> AdminApi:
         tokens = TokenRequests(
             self._engine, self._machine, self.proposer, self._keyring.sealer, self._authorizer.audit
         )
@@ -258,6 +258,7 @@ class Frontend:
             store_bytes_max=lambda: self.quota.usage().store_bytes_max,
             verify=self._corruption_checker.verify,
             auth_required=tokens.requests,
+            backup_dir=backup_dir,
         )
 
     def _make_control(self, status: Callable[[], dict[str, Any]]) -> Control:

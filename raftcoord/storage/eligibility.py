@@ -88,7 +88,7 @@ _ROLLED_BACK: Final = (
 )
 _REMOVED: Final = (
     "this replica was removed from its cluster and cannot rejoin with data directory {path}; to add "
-    "this machine again, start it with an empty data directory and --join"
+    'this machine again, start it with an empty data directory and --join, or with bootstrap = "manual"'
 )
 _DIVERGED: Final = (
     "the state of {name} diverged from the quorum, so the replica has stopped permanently. Keep "
@@ -112,9 +112,9 @@ _SPLIT_BRAIN: Final = (
     + "` and start it with an empty data directory and --join {join}"
 )
 _PREDECESSOR_RUNNING: Final = (
-    "the cluster from which the data in {path} was restored is still running: {others}. A second cluster "
-    "would grant the same locks to its clients (split brain). Keep using that cluster, or stop its replicas, "
-    "delete this data directory, and restore or recover again"
+    "the cluster from which the data in {path} was restored, or another cluster on its hosts, is still "
+    "running: {others}. A second cluster would grant the same locks to its clients (split brain). Keep using "
+    "that cluster, or stop its replicas, delete this data directory, and restore or recover again"
 )
 _WRONG_CLUSTER: Final = (
     "data directory {path} belongs to its own cluster, but `join` (--join) names another. To keep "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import shlex
 import signal
@@ -29,6 +30,8 @@ from raftcoord.console.texts import count_text, name_text, objects_text
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
+from raftcoord.server.config.settings import ConfigError, ServerConfig
+from raftcoord.server.config.sources import load_config
 
 RETRY_S: Final = 60.0  # delay after a failed backup, unless --every is shorter
 
@@ -165,6 +168,25 @@ def inspect(file: str) -> None:
         echo(f"{name:<{width}}  {text}")
 
 
+config_option = click.option(
+    "--config",
+    metavar="FILE",
+    help="Replica configuration file, which provides the name, the data directory to create, and the `peers` "
+    "that join automatically. In a container, omit the directory to create, and the settings are read from "
+    "the environment.",
+)
+
+
+def _replica_settings(file: str | None, name: str | None, data_dir: str | None) -> ServerConfig | None:
+    """Return the settings of the replica to restore, or None if only the options describe it."""
+    if file is None and (data_dir is not None or "RAFTCOORD_DATA_DIR" not in os.environ):
+        return None
+    try:
+        return load_config(argparse.Namespace(config=file, name=name, data_dir=data_dir)).config
+    except ConfigError as error:
+        raise CommandError(str(error), Exit.USAGE) from None
+
+
 without_options = combine_options(
     click.option(
         "--without-tokens",
@@ -181,27 +203,34 @@ without_options = combine_options(
 
 @click.command(
     short_help="Create a new cluster from a backup.",
-    epilog="\b\nExample:\n  raftcoord restore store.backup --data-dir data --name r1\n"
-    "  raftcoord serve --name r1 --data-dir data",
+    epilog="\b\nExample:\n  raftcoord restore store.backup --config /etc/raftcoord.toml\n"
+    "  raftcoord restore store.backup --data-dir data --name r1",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
-@click.option("--data-dir", required=True, type=click.Path(file_okay=False), help="Data directory to create.")
-@click.option("--name", required=True, help="Name of the new cluster's first replica.")
+@config_option
+@click.option("--data-dir", type=click.Path(file_okay=False), help="Data directory to create.")
+@click.option("--name", help="Name of the new cluster's first replica.")
 @without_options
-def restore(file: str, data_dir: str, name: str, **without: bool) -> None:
+def restore(file: str, config: str | None, data_dir: str | None, name: str | None, **without: bool) -> None:
     """Create a new cluster from the backup in FILE.
 
-    This writes the data directory of the first replica. Start that replica, then add the others with
-    `raftcoord member add`. All sessions in the backup are ended and their locks are released. Replicas of the
-    old cluster cannot join the new cluster.
+    Run this on one host only: it writes the data directory of the first replica. Then start all replicas, the
+    others without data. Without a configuration, add them with `raftcoord member add`. All sessions in the
+    backup are ended and their locks are released. Replicas of the old cluster cannot join the new cluster.
     """
     reject_on_windows("replicas run")
-    info, new_cluster = restore_to(file, data_dir, name, **without)
+    peers = None
+    if (settings := _replica_settings(config, name, data_dir)) is not None:
+        data_dir, name, peers = settings.data_dir, settings.name, settings.peers
+    if data_dir is None or name is None:
+        missing = "--data-dir" if data_dir is None else "--name"
+        raise click.UsageError(f"Missing option '{missing}'. Pass --config, or both --data-dir and --name")
+    info, new_cluster = restore_to(file, data_dir, name, peers=peers, **without)
     echo(f"restored the backup from {format_utc_time(info.taken_at_ms)}: {objects_text(new_cluster.counts)}")
-    _print_next_steps(new_cluster)
+    _print_next_steps(new_cluster, settings)
 
 
-def _print_next_steps(new_cluster: NewCluster) -> None:
+def _print_next_steps(new_cluster: NewCluster, settings: ServerConfig | None) -> None:
     if new_cluster.ended_sessions:
         echo(f"ended {count_text(new_cluster.ended_sessions, 'session')} of the old cluster")
     if new_cluster.tokens:
@@ -212,8 +241,16 @@ def _print_next_steps(new_cluster: NewCluster) -> None:
         )
     _print_schedules(new_cluster)
     data_dir = shlex.quote(new_cluster.data_dir)
-    echo(f"start the new cluster: raftcoord serve --name {new_cluster.name} --data-dir {data_dir}")
-    echo('after other replicas join, add their peer addresses to its configuration: join = "HOST:PORT"')
+    start = f"start {new_cluster.name} with the data in {data_dir}"
+    if settings is None:
+        echo(f"start the new cluster: raftcoord serve --name {new_cluster.name} --data-dir {data_dir}")
+        echo('after other replicas join, add their peer addresses to its configuration: join = "HOST:PORT"')
+    elif others := sorted(settings.peers.keys() - {settings.name}):
+        echo(f"{start}, and {', '.join(others)} with no data; the cluster serves once a majority has joined")
+    else:
+        echo(
+            f"{start}{', and without `join`' if settings.join else ''}; it has no `peers`, so it serves alone"
+        )
 
 
 def _print_schedules(new_cluster: NewCluster) -> None:
@@ -236,17 +273,20 @@ def _print_schedules(new_cluster: NewCluster) -> None:
 @click.command(
     short_help="Recover from quorum loss using surviving data directories.",
     epilog="\b\nExample:\n  raftcoord recover --data-dir r1 --data-dir r3\n"
-    "  raftcoord recover --data-dir r1 --data-dir r3 --yes --to new",
+    "  raftcoord recover --data-dir r1 --data-dir r3 --yes --config /etc/raftcoord.toml",
 )
 @click.option(
     "--data-dir", "folders", multiple=True, required=True, type=click.Path(exists=True, file_okay=False),
     help="A surviving data directory. Repeat for each directory.",
 )  # fmt: skip
 @click.option("--yes", is_flag=True, help="Create a new cluster from the most up-to-date log.")
+@config_option
 @click.option("--to", type=click.Path(file_okay=False), help="With --yes: data directory to create.")
 @click.option("--name", help="With --yes: name of the first replica.  [default: the old name]")
 @without_options
-def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | None, **without: bool) -> None:
+def recover(
+    folders: tuple[str, ...], yes: bool, config: str | None, to: str | None, name: str | None, **without: bool
+) -> None:
     """Recover a cluster that has permanently lost a majority of its replicas.
 
     Pass every replica's data directory, including corrupt ones: their intact parts are joined. Reports the
@@ -254,37 +294,49 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
     The old directories are never modified. Stop their replicas first.
     """
     reject_on_windows("replicas run")
+    settings = _replica_settings(config, name, to) if yes or config is not None else None
+    if settings is not None and yes:
+        to, name = settings.data_dir, settings.name
     if yes != (to is not None):
-        raise click.UsageError("--yes and --to must be used together")
-    if to is not None and os.path.realpath(to) in map(os.path.realpath, folders):
+        raise click.UsageError("--yes and --to must be used together, or --yes and --config")
+    if to is not None and _is_among(to, folders):
         raise click.UsageError(
-            f"{to} is an old data directory, which is never modified: pass a new directory to --to"
+            f"{to} is an old data directory, which is never modified: pass a new directory to --to, or move "
+            "the old directory away first"
         )
     with compare_data_directories(folders) as comparison:
         _print_comparison(comparison)
         most_up_to_date = comparison.most_up_to_date
         if to is None:
             options = [part for folder in folders for part in ("--data-dir", folder)]
+            options += ["--config", config] if config else []
             options += ["--name", name] if name else []
             options += [f"--{flag.replace('_', '-')}" for flag, is_set in without.items() if is_set]
-            echo(_next_step(comparison, options))
+            has_target = settings is not None and not _is_among(settings.data_dir, folders)
+            echo(_next_step(comparison, options, has_target=has_target))
             return
         name = name or (None if most_up_to_date.owner is None else most_up_to_date.owner.name)
         if name is None:
             raise CommandError("cannot determine the old replica's name: pass --name", Exit.USAGE)
-        new_cluster = recover_from(most_up_to_date, to, name, **without)
+        peers = None if settings is None else settings.peers
+        new_cluster = recover_from(most_up_to_date, to, name, peers=peers, **without)
     echo(f"recovered {objects_text(new_cluster.counts)}")
-    _print_next_steps(new_cluster)
+    _print_next_steps(new_cluster, settings)
 
 
-def _next_step(comparison: LogComparison, options: list[str]) -> str:
+def _is_among(directory: str, directories: tuple[str, ...]) -> bool:
+    return os.path.realpath(directory) in map(os.path.realpath, directories)
+
+
+def _next_step(comparison: LogComparison, options: list[str], *, has_target: bool) -> str:
     if comparison.avoidable_loss:
         return (
             "Run this command again with --data-dir for every replica. Only if the other directories are "
-            "permanently lost, accept the loss with the options --yes and --to."
+            f"permanently lost, accept the loss with {'--yes' if has_target else 'the options --yes and --to'}."
         )
     source = "the joined log" if comparison.is_joined else comparison.most_up_to_date.path
-    return f"create a new cluster from {source}: raftcoord recover {shlex.join(options)} --yes --to NEW_DIR"
+    target = "" if has_target else " --to NEW_DIR"
+    return f"create a new cluster from {source}: raftcoord recover {shlex.join(options)} --yes{target}"
 
 
 def _print_comparison(comparison: LogComparison) -> None:

@@ -25,6 +25,7 @@ from raftcoord.protocol.operation import Counter, Duration
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine
 from raftcoord.server.admin.backup import Backups, Requester
+from raftcoord.server.admin.initialize import InitRequests
 from raftcoord.server.admin.members import MemberName, MemberRequests
 from raftcoord.server.admin.quotas import QuotaRequests
 from raftcoord.server.admin.upgrade import Upgrades
@@ -33,7 +34,7 @@ from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 AdminHandler: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 READ_ONLY_REQUESTS: Final = frozenset(
-    {"backup_read", "token_list", "quota_list", "access_notes", "refusals"}
+    {"backup_read", "token_list", "quota_list", "access_notes", "refusals", "init_check"}
 )  # not audited
 
 
@@ -55,6 +56,7 @@ class AdminApi:
         store_bytes_max: Callable[[], int],
         verify: AdminHandler,
         auth_required: Mapping[str, AdminHandler],
+        backup_dir: str,
     ) -> None:
         self._engine, self._proposer = engine, proposer
         self._machine = machine
@@ -70,6 +72,7 @@ class AdminApi:
             "transfer": self._transfer,
             "snapshot": self._snapshot,
             "session_end": self._end_session,
+            **InitRequests(engine, backup_dir).requests,
             **MemberRequests(engine).requests,
             **self._backups.requests,
             **QuotaRequests(engine, machine, proposer).requests,

@@ -127,6 +127,13 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ),
     ] = ""
     peers: Annotated[dict[str, str], Meta(description="name and peer address of each initial member")] = {}
+    bootstrap: Annotated[
+        Literal["auto", "manual"],
+        Meta(
+            description="when replicas without data create a cluster: `auto` once all `peers` are connected, "
+            "`manual` only on `raftcoord init`"
+        ),
+    ] = "auto"
     join: Annotated[
         str,
         Meta(description="comma-separated peer addresses of a cluster to join; disables bootstrap"),
@@ -297,6 +304,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             tls=TlsFiles(self.tls_cert, self.tls_key, self.tls_ca),
             join=tuple(others or join),
             found=self.found,
+            manual_bootstrap=self.bootstrap == "manual",
             listen=self.peer_listen or None,
             heartbeat_ms=self.heartbeat_ms,
             election_timeout_ms=self.election_timeout_ms,
@@ -338,6 +346,8 @@ def _check_setting(setting: str, check: Callable[[str], _T], text: str) -> _T:
 
 
 def _check_join(config: ServerConfig) -> None:
+    if config.found and config.bootstrap == "manual":
+        raise ConfigError('found: bootstrap = "manual" waits for `raftcoord init`; remove one of the two')
     if config.found and config.join:
         raise ConfigError("found: a replica with `join` never bootstraps a cluster; remove one of the two")
     for address in config.engine_config().join:

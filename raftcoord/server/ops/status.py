@@ -98,6 +98,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "ready": is_ready(engine_status),
         "out_of_sync_s": observation.out_of_sync_s,
         "formed": engine_status.formed,
+        "bootstrap": "manual" if engine_status.manual_bootstrap else "auto",
         "first_index": engine_status.first_index,
         "last_index": engine_status.last_index,
         "commit_index": engine_status.commit_index,

@@ -1,0 +1,25 @@
+"""The `raftcoord init` command."""
+
+from __future__ import annotations
+
+import click
+
+from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.options import Duration
+from raftcoord.cli.output import echo
+
+
+@click.command(epilog="\b\nExample:\n  raftcoord init --config /etc/raftcoord.toml")
+@click.option("--ignore-backups", is_flag=True, help="Start empty even if a `backup_dir` has backups.")
+@click.option(
+    "--timeout", type=Duration(), default="30s", show_default=True, help="How long to wait for the replicas."
+)
+@operator_options
+def init(ignore_backups: bool, timeout: float) -> None:
+    """Create the cluster, unless it exists.
+
+    Replicas with bootstrap = "manual" wait for this command. All `peers` must be running, without data or
+    backups. It is safe to repeat, and succeeds once the cluster has a leader.
+    """
+    is_new = make_admin().init(ignore_backups=ignore_backups, timeout=timeout)
+    echo("created the cluster" if is_new else "the cluster already exists")
