@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from raftcoord.admin.clusters import require_single_cluster
 from raftcoord.admin.discovery import TIMEOUT_S, Discovery, Reached, successful_statuses
+from raftcoord.admin.initialize import initialize
 from raftcoord.admin.member_list import find_member, list_members
 from raftcoord.admin.observer import ObserveError, resolve_addresses
 from raftcoord.admin.usage import fetch_usage, with_usage
@@ -143,6 +144,20 @@ class Admin:
                 connected to it.
         """
         return self._discovery.statuses(timeout)
+
+    def init(self, *, ignore_backups: bool = False, timeout: float = 30.0) -> bool:
+        """Create the cluster of replicas that have `bootstrap = "manual"`, and wait for its leader.
+
+        Returns False if the cluster already existed. Authenticate with `secret`, because no token exists yet.
+
+        Args:
+            ignore_backups: create an empty cluster even if a replica's `backup_dir` has backups.
+
+        Raises:
+            NotConnected: no replica responded.
+            Rejected: a peer is missing or has data or backups, or the existing cluster has no leader.
+        """
+        return initialize(self._discovery, ignore_backups=ignore_backups, timeout_s=timeout)
 
     def transfer_leadership(self, target: str | None = None, timeout: float = TIMEOUT_S) -> bool:
         """Transfer leadership to `target`, or to the most up-to-date follower. Return whether it worked."""

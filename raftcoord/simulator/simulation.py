@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.faults.deployment import DeploymentWorld
 from raftcoord.simulator.faults.disaster_recovery import RecoveryWorld
 from raftcoord.simulator.faults.lost_tail import LostTailWorld
 from raftcoord.simulator.faults.nemesis import ALL_MOMENTS, FAULTS
@@ -22,7 +23,7 @@ from raftcoord.simulator.kinds.election import with_host_clocks
 from raftcoord.simulator.os_patches import with_http, with_os_patches
 from raftcoord.simulator.scenarios.generate import generate
 from raftcoord.simulator.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned
-from raftcoord.simulator.scenarios.scenario import Scenario
+from raftcoord.simulator.scenarios.scenario import Scenario, Settings
 from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
@@ -78,9 +79,7 @@ def simulate(scenario: Scenario | int, on_event: Callable[[float, str, Any], Non
             world.close()
         result = _result(world, violation, elapsed_s, cpu_s)
         del world
-    return (
-        _with_recovery(result, on_event) if violation is None and scenario.settings.has_recovery else result
-    )
+    return _with_outages(result, scenario.settings, on_event) if violation is None else result
 
 
 def _violation_of(run: Callable[[], None]) -> Violation | None:
@@ -91,9 +90,17 @@ def _violation_of(run: Callable[[], None]) -> Violation | None:
     return None
 
 
-def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] | None) -> Result:
-    """Run the seed's disaster recovery simulations and merge their outcomes into `result`."""
-    for make_world in (RecoveryWorld, LostTailWorld):
+def _with_outages(
+    result: Result, settings: Settings, on_event: Callable[[float, str, Any], None] | None
+) -> Result:
+    """Run the seed's disaster recovery and deployment simulations, and merge their outcomes into `result`."""
+    for make_world, is_wanted in (
+        (RecoveryWorld, settings.has_recovery),
+        (LostTailWorld, settings.has_recovery),
+        (DeploymentWorld, settings.has_deployment),
+    ):
+        if not is_wanted:
+            continue
         with _without_gc_and_logging(), with_host_clocks():
             world = make_world(result.seed, on_event)
             try:

@@ -108,6 +108,7 @@ def _trims(variant: Variant, scenario: Scenario) -> list[Edit]:
 def _edits(current: Callable[[], Scenario]) -> Iterator[Edit]:
     """Yield edits from coarse to fine. `current` returns the smallest scenario so far."""
     yield lambda one: replace(one, settings=replace(one.settings, has_recovery=False))
+    yield lambda one: replace(one, settings=replace(one.settings, has_deployment=False))
     yield on_one_replica
     yield lambda one: replace(one, faults=())
     yield lambda one: replace(one, clients=one.clients[:1])

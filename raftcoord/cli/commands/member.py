@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from raftcoord.admin.admin import Admin
+from raftcoord.admin.discovery import successful_statuses
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import echo
@@ -137,7 +138,10 @@ def lead(name: str) -> None:
 
 
 def _print_join(admin: Admin) -> None:
-    """Print the `join` setting, which stops a replica that lost its data from bootstrapping a new cluster."""
+    """Print the setting that leads a replica without data to this cluster, instead of to a new cluster."""
+    if any(status.get("bootstrap") == "manual" for status in successful_statuses(admin.statuses()).values()):
+        echo("list it under `peers` in every replica's configuration file; the others need no restart")
+        return
     peers = dict.fromkeys(member["peer_address"] for member in admin.members())
     echo("put this line at the top of every replica's configuration file:")
     echo(f'join = "{",".join(peers)}"')

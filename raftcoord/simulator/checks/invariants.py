@@ -198,6 +198,14 @@ INVARIANTS: Final[dict[str, str]] = {
         "while most clocks agree, no scheduled run or delayed item is early, no run is late, dropped or "
         "fires twice, and with right clocks no delayed item is late, across outages and clock corrections"
     ),
+    "init creates one cluster": (
+        "replicas with manual bootstrap create no cluster without `init`, on a late duplicate of it, or "
+        "while a peer has data or is claimed by an existing cluster"
+    ),
+    "one restore serves": (
+        "of several restores with the same `peers`, at most one ever serves, and none while the old quorum "
+        "has its data, whatever crashes and partitions occur"
+    ),
     "one cluster serves": (
         "after quorum loss and disaster recovery, exactly one cluster eventually serves, whatever "
         "the order in which the lost replicas return and whatever partitions occur"

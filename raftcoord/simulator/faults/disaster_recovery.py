@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -66,33 +66,22 @@ class _Host(ReplicaHost):
         self.is_retired = isinstance(error, Excluded)
 
 
-class RecoveryWorld(World[_Host]):
-    """One run with quorum loss, a recovery, and the return of the old replicas.
+class OutageWorld(World[_Host]):
+    """Hosts that run several clusters over time, with faults and with clients that compete for a lock.
 
     Args:
         on_event: called with (time, source, event) for each traced event.
     """
 
-    def __init__(self, seed: int, on_event: Callable[[float, str, Any], None] | None = None) -> None:
+    def __init__(self, seed: int, on_event: Callable[[float, str, Any], None] | None) -> None:
         super().__init__(seed)
         self._on_event = on_event
-        self._rng = seeded_rng(seed, "recovery")
-        names = [f"r{number}" for number in range(1, self._rng.choice([2, 3, 3, 5]) + 1)]
-        self._is_restored_twice = self._rng.random() < RESTORED_TWICE_SHARE
-        survivor = self._rng.choice(names)
-        # Before two restores the survivor runs alone, so its data says nothing about the other hosts.
-        initial = [survivor] if self._is_restored_twice else names
-        for number, name in enumerate(names, start=1):
-            self.replicas[name] = self._host(name, number, initial)
-        self._survivor = self.replicas[survivor]
-        self._others = [host for host in self.replicas.values() if host is not self._survivor]
         self._contenders = LockContenders(self, SECRET)
 
-    def _host(self, name: str, number: int, initial: Sequence[str]) -> _Host:
-        role = {"found": True} if name in initial else {"join": f"{initial[0]}:{PEER_PORT}"}
+    def _add_host(self, name: str, peers: Sequence[str], **role: Any) -> None:
         config = server_config(
             name,
-            initial if name in initial else [name],
+            peers,
             ops_listen="",
             secret=SECRET,
             heartbeat_ms=HEARTBEAT_MS,
@@ -101,7 +90,10 @@ class RecoveryWorld(World[_Host]):
             **role,
         )
         scheduler, network = self.scheduler, self.network
-        return _Host(name, config, number=number, seed=self.seed, scheduler=scheduler, network=network)
+        number = len(self.replicas) + 1
+        self.replicas[name] = _Host(
+            name, config, number=number, seed=self.seed, scheduler=scheduler, network=network
+        )
 
     def _trace(self, source: str, what: str) -> None:
         if self._on_event is not None:
@@ -110,6 +102,63 @@ class RecoveryWorld(World[_Host]):
     def close(self) -> None:
         self._contenders.kill()
         super().close()
+
+    def _inject_crashes(self, hosts: Sequence[_Host], rng: random.Random) -> None:
+        for _ in range(rng.randrange(4)):
+            crash = partial(rng.choice(hosts).crash, power=rng.random() < 0.5, down_s=3 * rng.random())
+            self.scheduler.after(FAULTS_S * rng.random(), crash)
+
+    def _inject_faults(self, rng: random.Random) -> None:
+        """Schedule random restarts, crashes and partitions."""
+        hosts = [*self.replicas.values()]
+        for host in hosts:
+            if rng.random() < 0.8:
+                self.scheduler.after(FAULTS_S / 2 * rng.random(), host.start_soon)
+        self._inject_crashes(hosts, rng)
+        for _ in range(rng.randrange(4)):
+            some = rng.sample(hosts, rng.randrange(1, len(hosts)))
+            others = [host for host in hosts if host not in some]
+            between = [(one.name, other.name) for one in some for other in others]
+            self._partition([*between, *((there, here) for here, there in between)], rng)
+
+    def _partition(self, directions: list[Direction], rng: random.Random) -> None:
+        start_s, end_s = sorted(FAULTS_S * rng.random() for _ in range(2))
+        rules = self.network.rules
+        self.scheduler.after(start_s, rules.block, directions)
+        self.scheduler.after(end_s, rules.unblock, directions)
+
+    def _serving(self) -> list[str]:
+        """Return the names of the hosts whose replicas serve clients."""
+        running = [host for host in self.replicas.values() if host.server is not None]
+        return [host.name for host in running if host.server and host.server.frontend.is_serving]
+
+    def _wait_until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
+        self.scheduler.run(self.scheduler.now + limit_s, condition)
+        if not condition():
+            raise Violation(
+                "one cluster serves",
+                f"timed out after {limit_s:g} s waiting until {what}; serving: {self._serving()}",
+            )
+
+
+class RecoveryWorld(OutageWorld):
+    """One run with quorum loss, a recovery, and the return of the old replicas."""
+
+    def __init__(self, seed: int, on_event: Callable[[float, str, Any], None] | None = None) -> None:
+        super().__init__(seed, on_event)
+        self._rng = seeded_rng(seed, "recovery")
+        names = [f"r{number}" for number in range(1, self._rng.choice([2, 3, 3, 5]) + 1)]
+        self._is_restored_twice = self._rng.random() < RESTORED_TWICE_SHARE
+        survivor = self._rng.choice(names)
+        # Before two restores the survivor runs alone, so its data says nothing about the other hosts.
+        initial = [survivor] if self._is_restored_twice else names
+        for name in names:
+            if name in initial:
+                self._add_host(name, initial, found=True)
+            else:
+                self._add_host(name, [name], join=f"{survivor}:{PEER_PORT}")
+        self._survivor = self.replicas[survivor]
+        self._others = [host for host in self.replicas.values() if host is not self._survivor]
 
     def run(self) -> None:
         """Run the simulation to completion. Raises Violation."""
@@ -186,7 +235,7 @@ class RecoveryWorld(World[_Host]):
         for host in self._others:
             self._survivor.request(partial(_add_voter, host.name))
             host.start()
-            self._wait_until(partial(_is_voter, host), BOOTSTRAP_S, f"{host.name} is a voter")
+            self._wait_until(partial(is_voter, host), BOOTSTRAP_S, f"{host.name} is a voter")
         self.scheduler.run(self.scheduler.now + self._rng.random())  # usually enough to commit the promotion
 
     def _inject_restarts(self, rng: random.Random) -> None:
@@ -201,43 +250,6 @@ class RecoveryWorld(World[_Host]):
         for host in self._others:
             after(together_s if rng.random() < 0.8 else FAULTS_S * rng.random(), host.start_soon)
         self._inject_crashes(self._others, rng)
-
-    def _inject_crashes(self, hosts: Sequence[_Host], rng: random.Random) -> None:
-        for _ in range(rng.randrange(4)):
-            crash = partial(rng.choice(hosts).crash, power=rng.random() < 0.5, down_s=3 * rng.random())
-            self.scheduler.after(FAULTS_S * rng.random(), crash)
-
-    def _inject_faults(self, rng: random.Random) -> None:
-        """Schedule random restarts, crashes and partitions."""
-        hosts = [*self.replicas.values()]
-        for host in hosts:
-            if rng.random() < 0.8:
-                self.scheduler.after(FAULTS_S / 2 * rng.random(), host.start_soon)
-        self._inject_crashes(hosts, rng)
-        for _ in range(rng.randrange(4)):
-            some = rng.sample(hosts, rng.randrange(1, len(hosts)))
-            others = [host for host in hosts if host not in some]
-            between = [(one.name, other.name) for one in some for other in others]
-            self._partition([*between, *((there, here) for here, there in between)], rng)
-
-    def _partition(self, directions: list[Direction], rng: random.Random) -> None:
-        start_s, end_s = sorted(FAULTS_S * rng.random() for _ in range(2))
-        rules = self.network.rules
-        self.scheduler.after(start_s, rules.block, directions)
-        self.scheduler.after(end_s, rules.unblock, directions)
-
-    def _serving(self) -> list[str]:
-        """Return the names of the hosts whose replicas serve clients."""
-        running = [host for host in self.replicas.values() if host.server is not None]
-        return [host.name for host in running if host.server and host.server.frontend.is_serving]
-
-    def _wait_until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
-        self.scheduler.run(self.scheduler.now + limit_s, condition)
-        if not condition():
-            raise Violation(
-                "one cluster serves",
-                f"timed out after {limit_s:g} s waiting until {what}; serving: {self._serving()}",
-            )
 
 
 def _check_damaged_copies(disks: Sequence[FaultyDisk], rng: random.Random) -> None:
@@ -255,20 +267,29 @@ async def _add_voter(name: str, leader: ReplicaServer) -> None:
     await leader._engine.change_members(partial(add_member, name=name, address=address, learner=False))
 
 
-def _is_voter(host: ReplicaHost) -> bool:
+def is_voter(host: ReplicaHost) -> bool:
+    """Whether the host's replica runs, and is a voter in its own configuration."""
     return host.server is not None and host.server.engine_status().standing == "voter"
 
 
-def recover_directory(host: ReplicaHost, rng: random.Random, number: int) -> dict[str, bytes]:
+def recover_directory(
+    host: ReplicaHost, rng: random.Random, number: int, peers: Mapping[str, str] | None = None
+) -> dict[str, bytes]:
     """Return the files of a data directory recovered from a stopped replica. Counters start at `number`."""
     old, disk = copy_of(host.disk.store), FaultyDisk()
     runtime = Runtime(disk=disk, rng=SimRng(rng))
     with open_offline_replica(old, host.config.data_dir) as survivor:
-        asyncio.run(_bootstrap_from(survivor, runtime, host, number))
+        asyncio.run(_bootstrap_from(survivor, runtime, host, number, peers))
     return disk.contents()
 
 
-async def _bootstrap_from(survivor: OfflineReplica, runtime: Runtime, host: ReplicaHost, number: int) -> None:
+async def _bootstrap_from(
+    survivor: OfflineReplica,
+    runtime: Runtime,
+    host: ReplicaHost,
+    number: int,
+    peers: Mapping[str, str] | None,
+) -> None:
     machine = Machine(KINDS)
     if survivor.snapshots.latest is not None:
         machine.restore(survivor.snapshots.read())
@@ -285,4 +306,5 @@ async def _bootstrap_from(survivor: OfflineReplica, runtime: Runtime, host: Repl
         slices=machine.begin_snapshot(),
         segment_bytes=SEGMENT_BYTES,
         predecessor=survivor.cluster,
+        peers=peers,
     )

@@ -34,6 +34,7 @@ SLOW_ELECTIONS_SHARE: Final = 0.1
 LAGGARDS_SHARE: Final = 0.15
 SYNCHRONOUS_SHARE: Final = 0.25
 RECOVERED_SHARE: Final = 0.15
+DEPLOYED_SHARE: Final = 0.08
 ZONES_SHARE: Final = 0.4  # share of the mixed scenarios
 COMBINED_SHARE: Final = 0.06  # also of the mixed scenarios
 COMBINED_SALT: Final = 31  # chosen like `disks.SALT`
@@ -59,6 +60,9 @@ def generate(seed: int) -> Scenario:
     base = _with_synchronous_clients(
         directed(seed) or with_one_theme(seed) or with_bad_disks(seed) or generate_mixed(seed)
     )
+    if seeded_rng(seed, "deployment share").random() < DEPLOYED_SHARE:
+        settings = msgspec.structs.replace(base.settings, has_deployment=True)
+        base = msgspec.structs.replace(base, settings=settings)
     return _with_recovery(base) if seeded_rng(seed, "recovery share").random() < RECOVERED_SHARE else base
 
 
@@ -71,6 +75,11 @@ def _with_recovery(base: Scenario) -> Scenario:
 def generate_recovery(seed: int) -> Scenario:
     """Return a scenario that consists only of the disaster recovery simulation."""
     return _with_recovery(Scenario(seed=seed, settings=Settings(), clients=(), faults=(), heal_ms=0))
+
+
+def generate_deployment(seed: int) -> Scenario:
+    """Return a scenario that consists only of the deployment simulation."""
+    return Scenario(seed=seed, settings=Settings(has_deployment=True), clients=(), faults=(), heal_ms=0)
 
 
 def _with_synchronous_clients(base: Scenario) -> Scenario:
@@ -124,6 +133,7 @@ PROFILES: Final[dict[str, Callable[[int], Scenario]]] = {
     "bad_disks": bad_disks,
     "combined": generate_combined,
     "recoveries": generate_recovery,
+    "deployments": generate_deployment,
     **DIRECTED,
 }
 

@@ -32,6 +32,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         delays_may_be_late: whether wrong clocks can keep a new leader from measuring the whole outage.
         has_http: whether replicas serve HTTP on `OPS_PORT`.
         has_recovery: whether to run `faults/disaster_recovery.py` on a separate cluster afterwards.
+        has_deployment: the same for `faults/deployment.py`.
         tuning: overrides for production constants; see `knobs.py`.
     """
 
@@ -59,6 +60,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     delays_may_be_late: bool = False
     has_http: bool = False
     has_recovery: bool = False
+    has_deployment: bool = False
     tuning: dict[str, int] = {}
 
 
