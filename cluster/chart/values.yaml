@@ -12,7 +12,10 @@ image: ""
 # `secret_old`, set a new `secret`, and run `kubectl rollout restart statefulset/NAME`. Once that rollout has finished,
 # remove `secret_old` and restart again.
 secretName: raftcoord
-# Set to true once the cluster has formed, so that replicas that lose their volumes never bootstrap an empty cluster.
+# With `manual`, replicas that lose their volumes never bootstrap an empty cluster. Create the cluster once, with
+# `kubectl exec NAME-0 -- raftcoord init`; no pod is ready until then. No hook does this, because a hook would rerun.
+bootstrap: auto
+# With `bootstrap: auto`, set this to true once the cluster has formed, for the same protection.
 formed: false
 # Per replica. The default store quota is a quarter of the memory or of the volume, whichever is smaller.
 # To change `storage` later, follow "Enlarge the disks" in docs/operations/kubernetes.md.

@@ -203,22 +203,19 @@ class Admission:
         That happens when a replica is added by extending `peers` everywhere. Releases before 0.3.0 join only
         through the `join` setting.
         """
+        namesakes = [member for member in self._membership_log.latest.members if member.name == hello.name]
+        # Members dial only a lost member's own address, so its replacement elsewhere must be invited.
+        is_elsewhere = self._bootstrap.is_manual and all(
+            member.peer_address and not is_same_host(member.peer_address, hello.peer_address)
+            for member in namesakes
+        )
         return (
             self._bootstrap.is_bootstrapped
             and hello.proves_first
             and not (hello.joins or hello.members or hello.identity in self._membership_log.removed)
-            and (
-                all(member.name != hello.name for member in self._membership_log.latest.members)
-                or (self._bootstrap.is_manual and self._replaces_elsewhere(hello))
-            )
+            and all(member.identity != hello.identity for member in namesakes)
+            and (not namesakes or is_elsewhere)
         )
-
-    def _replaces_elsewhere(self, hello: PeerHello) -> bool:
-        """Whether the sender is approved to replace a member at another address, so no member dials it."""
-        membership = self._membership_log.committed
-        approval = find_expected(membership, hello.contact)
-        old = None if approval is None else membership.find(approval.replaces)
-        return old is not None and not is_same_host(old.peer_address, hello.peer_address)
 
     def expects_joiner(self, receiver: str, newcomer: PeerHello | None) -> bool:
         """Whether a committed membership request replaces `receiver` or admits `newcomer`."""

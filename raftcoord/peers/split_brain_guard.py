@@ -134,7 +134,7 @@ def _awaited_peers(
 ) -> dict[str, str]:
     """Describe each planned peer that has not joined; none once this replica and the rest are a majority."""
     # A connection proves nothing (invariant 4): r1 welcomes r3 and counts the link as up, r3 loses power
-    # before it stores r1's cluster, and then joins a second restore on r2. Both restores would serve.
+    # before it stores r1's cluster, and its `join` setting then leads it to a second restore on r2.
     awaited = {}
     for name, address in planned.items():
         hello = found.get(address)

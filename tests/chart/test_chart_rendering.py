@@ -28,6 +28,7 @@ OLDER = {
 OLDER |= {"storageClass": "", "nodeSelector": {"disk": "ssd"}, "settings": {"log_format": "json"}}
 ALL = {
     "replicas": 5,
+    "bootstrap": "manual",
     "backupClaim": "backups",
     "tlsSecret": "certificate",
     "maintenance": "raftcoord-0",
@@ -95,6 +96,18 @@ def environment(template: dict[str, Any]) -> dict[str, Any]:
 
 def test_plain_manifest_matches_chart() -> None:
     assert MANIFEST.read_text("utf-8") == HEAD + rendered(IMAGE), "run python tools/manifest.py"
+
+
+@pytest.mark.parametrize("values", [IMAGE, REUSED, IMAGE | {"bootstrap": "manual"}])
+def test_manual_bootstrap_is_an_opt_in_flag_with_matching_notes(values: dict[str, Any]) -> None:
+    is_manual = values.get("bootstrap") == "manual"
+    (container,) = objects(values)["StatefulSet/raftcoord"]["spec"]["template"]["spec"]["containers"]
+    assert container.get("args") == (["serve", "--bootstrap", "manual"] if is_manual else None)
+    with helm_python.Chart.load(str(CHART)) as chart:
+        text = "".join(chart.render(values, name="raftcoord", namespace="default").values())
+    assert ("raftcoord init" in text) == is_manual
+    assert ("formed=true" in text) == (values is IMAGE)
+    assert "helm.sh/hook" not in text
 
 
 def test_chart_passes_helm_lint() -> None:

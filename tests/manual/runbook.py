@@ -93,6 +93,12 @@ class Host:
             text = text.replace(path, str(self.path(path)))
         return text.replace("/opt/raftcoord/bin", str(BIN))
 
+    def edit_settings(self, old: str, new: str) -> None:
+        """Replace a text in the configuration file."""
+        text = self.path(SETTINGS).read_text("utf-8")
+        assert old in text
+        self.path(SETTINGS).write_text(text.replace(old, self.localize(new)), "utf-8")
+
     def _address_of(self, name: re.Match[str]) -> str:
         """Return a host's address. Its FQDN maps to a different spelling of the same address."""
         first, second, third = self._network.split(".")
@@ -198,6 +204,8 @@ class Machines:
     def _are_as_installed(self) -> bool:
         if not self.hosts or any(host.has_next_release for host in self.hosts.values()):
             return False
+        if self.hosts["host1"].path(f"{DATA}.old").exists():  # the cluster was restored
+            return False
         return [one["name"] for one in self._members()] == ["r1", "r2", "r3"]
 
     def _install(self) -> None:
@@ -209,6 +217,7 @@ class Machines:
         self.address = ",".join(f"{host.address}:7400" for host in self.hosts.values())
         for name in names[:3]:
             self.hosts[name].start()
+        Admin(self.address, secret=SECRET).init(timeout=WAIT_S)
 
     def close(self) -> None:
         """End all replicas and clients."""
@@ -235,6 +244,18 @@ class Machines:
             host = self.hosts[name]
             host.stop()
             host.path(DATA).rename(host.path(f"{DATA}.old"))
+
+    def _start(self, names: str) -> None:
+        for name in re.findall(r"host\d", names):
+            self.hosts[name].start()
+
+    def _add_to_peers(self, number: str) -> None:
+        host = self.hosts[f"host{number}"]
+        host.edit_settings('peers = "', f'peers = "r{number}=host{number}:7401,')
+
+    def _use_join(self) -> None:
+        for host in self.hosts.values():
+            host.edit_settings('bootstrap = "manual"', 'join = "host1:7401,host2:7401,host3:7401"')
 
     def _move(self, old: str, new: str) -> None:
         self.hosts[old].move_to(self.hosts[new])
@@ -293,6 +314,9 @@ class Machines:
 _EVENTS: Final[dict[str, Callable[..., None]]] = {
     r"(host.*) (?:is|are) lost": Machines._lose,
     r"(host.*) stop and move their data away": Machines._retire,
+    r"(host.*) start": Machines._start,
+    r"host(\d) is added to peers": Machines._add_to_peers,
+    r"the configuration has join instead of manual bootstrap": Machines._use_join,
     r"(host\d) moves to (host\d)": Machines._move,
     r"(host\d) has the next release": Machines._upgrade,
     r"(r\d.*) votes?": Machines._wait_for_votes,

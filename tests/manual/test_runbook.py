@@ -26,9 +26,9 @@ FILES = sorted(
 )
 PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
 EXEMPT = {  # prefixes of commands that are not run here, with the reason
-    "useradd ": "it would add a user to the test machine",
+    **dict.fromkeys(("id raftcoord ", "raftcoord serve ", "test -s "), "`test_deployment.py` runs it"),
     "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
-    "ln -s ": "the tests already have a virtual environment",
+    "ln -sf ": "the tests already have a virtual environment",
     "install ": "`runbook.Host` sets up each host's directories, configuration and service",
     "systemctl enable ": "`runbook.Host` starts the service",
     "systemctl disable ": "simulated hosts never start the service automatically",
@@ -76,6 +76,14 @@ def test_runbook_commands_print_documented_output(
 ) -> None:
     machines.reset()
     Administrator(tmp_path, environment, machines).follow(PAGES[page])
+
+
+def test_restore_with_automatic_bootstrap_and_join(
+    machines: Machines, environment: Mapping[str, str], tmp_path: Path
+) -> None:
+    machines.reset()
+    page = Path(__file__).with_name("restore_with_join.md").read_text("utf-8")
+    Administrator(tmp_path, environment, machines).follow(page)
 
 
 def form_of(command: str) -> tuple[str, frozenset[str]]:

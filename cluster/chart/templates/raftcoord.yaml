@@ -86,6 +86,9 @@ spec:
       containers:
         - name: raftcoord
           image: {{ quote $image }}
+          {{- if eq (toString .Values.bootstrap) "manual" }}
+          args: [serve, --bootstrap, manual] # an older image would ignore an environment variable, and bootstrap
+          {{- end }}
           env:
             # Each replica is named after its pod.
             - {name: RAFTCOORD_PEERS, value: {{ $peers | quote }}}
@@ -160,6 +163,12 @@ spec:
     - name: raftcoord
       image: {{ quote $image }}
       command: [sleep, infinity]
+      env: # for `raftcoord restore` and `recover`
+        - {name: RAFTCOORD_NAME, value: {{ quote .Values.maintenance }}}
+        - {name: RAFTCOORD_PEERS, value: {{ $settings.peers | default $peers | quote }}}
+        {{- with $settings.data_dir }}
+        - {name: RAFTCOORD_DATA_DIR, value: {{ quote . }}}
+        {{- end }}
       {{- include "raftcoord.container" . | nindent 6 }}
 {{- end }}
 {{- with $secrets }}

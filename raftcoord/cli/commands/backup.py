@@ -294,7 +294,12 @@ def recover(
     The old directories are never modified. Stop their replicas first.
     """
     reject_on_windows("replicas run")
-    settings = _replica_settings(config, name, to) if yes or config is not None else None
+    try:
+        settings = _replica_settings(config, name, to)
+    except CommandError:
+        if yes or config is not None:
+            raise
+        settings = None  # a comparison works even if the environment has only partial settings
     if settings is not None and yes:
         to, name = settings.data_dir, settings.name
     if yes != (to is not None):
@@ -330,9 +335,10 @@ def _is_among(directory: str, directories: tuple[str, ...]) -> bool:
 
 def _next_step(comparison: LogComparison, options: list[str], *, has_target: bool) -> str:
     if comparison.avoidable_loss:
+        accept = "--yes" if has_target else "the options --yes and --to"
         return (
             "Run this command again with --data-dir for every replica. Only if the other directories are "
-            f"permanently lost, accept the loss with {'--yes' if has_target else 'the options --yes and --to'}."
+            f"permanently lost, accept the loss with {accept}."
         )
     source = "the joined log" if comparison.is_joined else comparison.most_up_to_date.path
     target = "" if has_target else " --to NEW_DIR"

@@ -138,6 +138,9 @@ class DeploymentWorld(OutageWorld):
         first, second, *joiners = self._hosts
         self._wipe_all()
         self._restore(first, second)
+        if self._rng.random() < 0.7:  # without `join`, a joiner dials only the replica that invited it
+            for host in self._hosts:
+                host.config = replace(host.config, join=",".join(host.config.peers.values()))
         self._separate([first], [second])
         self._start([first, second])
         self._pass(NOTICE_S)

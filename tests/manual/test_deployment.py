@@ -1,0 +1,108 @@
+"""The runbooks on three hosts that share one configuration file, run as automation would run them.
+
+Each host has its own network namespace, hostname and disks. `systemctl` is a stand-in that runs the unit's
+commands; `test_systemd_service.py` tests the unit under systemd.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.integration.systemd_sandbox import ROOT, run_on_machine
+from tests.manual.pages import blocks_of
+
+pytestmark = pytest.mark.slow
+
+HOSTS = (1, 2, 3)
+SETUP = r"""
+export HOME=/srv; cd /srv
+cp /opt/source/cluster/raftcoord.service .
+sed "s/^secret = \"\"/secret = \"$(openssl rand -hex 32)\"/" /opt/source/cluster/replica.example.toml \
+    > raftcoord.toml
+echo 127.0.0.1 localhost > /etc/hosts
+mkdir -p /var/backups
+ip link add lan type bridge; ip link set lan up
+for n in 1 2 3; do
+    echo "10.9.0.$n host$n.example.org host$n" >> /etc/hosts
+    mkdir -p host$n/{lib,backups}
+    ip netns add host$n
+    ip link add v$n type veth peer name eth0 netns host$n; ip link set v$n master lan up
+    ip -n host$n address add 10.9.0.$n/24 dev eth0
+    ip -n host$n link set eth0 up; ip -n host$n link set lo up
+done
+systemctl() {
+    local pid=/srv/$(hostname)/pid unit=/etc/systemd/system/raftcoord.service
+    if [[ $1 =~ stop|restart ]]; then
+        kill $(< $pid); timeout 15 tail -s 0.1 --pid $(< $pid) -f /dev/null; rm $pid
+    fi
+    [[ $1 = stop || -e $pid ]] && return
+    sed -n 's/^ExecStartPre=+//p' $unit | sh -e
+    setpriv --reuid raftcoord --regid raftcoord --clear-groups $(sed -n 's/^ExecStart=//p' $unit) \
+        >> /srv/$(hostname)/log 2>&1 &
+    echo $! > $pid
+}
+export -f systemctl
+on() { # HOST COMMANDS
+    echo "host$1\$ $2"
+    ip netns exec host$1 unshare --mount --uts bash -e -o pipefail -c "hostname host$1
+        mount --bind /srv/host$1/lib /var/lib; mount --bind /srv/host$1/backups /var/backups
+        $2" && cmp raftcoord.toml /etc/raftcoord.toml || { tail -n 12 host?/log; exit 1; }
+}
+raftcoord serve --help > /dev/null  # compiles
+"""
+CLIENT = "RAFTCOORD_TOKEN_FILE=~/me.token RAFTCOORD_ADDRESS=host1:7400,host2:7400,host3:7400 raftcoord"
+
+
+def commands(page: str, marker: str) -> str:
+    """Return the commands of the page's block that contains `marker`, without the package installation."""
+    text = (ROOT / "docs" / "operations" / f"{page}.md").read_text("utf-8")
+    (block,) = (each for each in blocks_of(text) if marker in each.text)
+    lines = re.findall(r"^\$ (.+)$", block.text, re.MULTILINE) or block.text.splitlines()
+    return "\n".join(line for line in lines if not re.search(r"-m venv|/pip ", line))
+
+
+def on(script: str, *hosts: int) -> str:
+    return "".join(f"on {host} {shlex.quote(script)}\n" for host in hosts)
+
+
+def report(step: str) -> str:
+    """Print the number of voters, and increment a counter that shows which writes have survived."""
+    voters, count = f"{CLIENT} member list | grep -c ' voter'", f"{CLIENT} variable add count 1"
+    return on(f'echo "=> {step}: $({voters}) voters, count $({count})"', 2)
+
+
+def test_one_file_serves_deployment_restart_disk_replacement_and_restore(tmp_path: Path) -> None:
+    deploy = on(commands("systemd", "useradd"), *HOSTS)
+    deploy += on(commands("systemd", "--wait"), 1) + on(commands("systemd", "token add"), 1)
+    start, wait = commands("backup-and-restore", "systemctl start"), commands("backup-and-restore", "--wait")
+    retire = commands("backup-and-restore", "systemctl stop")
+    steps = {
+        "deployed": deploy,
+        "deployed again": deploy,
+        "restarted": on(commands("upgrades", "systemctl restart"), *HOSTS),
+        "disk replaced": on(f"{CLIENT} backup store.backup", 1)
+        + on(f"systemctl stop raftcoord; rm -r /var/lib/raftcoord; {start}", 1)
+        + on(commands("systemd", "--wait"), 1),
+        "restored": on(retire, *HOSTS)
+        + on(commands("backup-and-restore", "raftcoord restore"), 3)
+        + on(f"{start}; until grep -q 'a majority of' host3/log; do sleep 0.2; done", 3)
+        + on("systemctl stop raftcoord", 3)  # it must obey SIGTERM while it waits
+        + on(start, *HOSTS)
+        + on(wait, 1),
+    }
+    output = run_on_machine(SETUP + "".join(text + report(step) for step, text in steps.items()), tmp_path)
+    assert re.findall(r"^(?:=> .*|created the cluster|.* already exists)$", output, re.MULTILINE) == [
+        "created the cluster",
+        "=> deployed: 3 voters, count 1",
+        "the cluster already exists",
+        "me already exists",
+        "=> deployed again: 3 voters, count 2",
+        "=> restarted: 3 voters, count 3",
+        "the cluster already exists",
+        "=> disk replaced: 3 voters, count 4",
+        "=> restored: 3 voters, count 4",  # the backup has count 3
+    ], output

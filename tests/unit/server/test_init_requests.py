@@ -1,0 +1,42 @@
+"""`raftcoord init` refuses unless it can see that `backup_dir` has no backups."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftcoord.server.admin import initialize
+from raftcoord.server.config.settings import ConfigError
+from tests.support.server_harness import make_config
+
+
+def test_only_a_readable_directory_without_backups_passes(tmp_path: Path) -> None:
+    (tmp_path / "notes").touch()
+    assert initialize._describe_backups(str(tmp_path)) == ""
+    assert initialize._describe_backups(str(tmp_path / "absent")) == ""
+    assert "cannot look for backups" in initialize._describe_backups(str(tmp_path / "notes"))
+    (tmp_path / "store.backup").touch()
+    assert "has the backup" in initialize._describe_backups(str(tmp_path))
+
+
+async def test_hung_backup_directory_blocks_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    mounted = threading.Event()
+    monkeypatch.setattr(initialize, "_describe_backups", lambda directory: mounted.wait())
+    monkeypatch.setattr(initialize, "start_thread", start := mock.Mock(wraps=initialize.start_thread))
+    engine = mock.Mock(check_bootstrap=lambda: ({}, ""))
+    check = initialize.InitRequests(engine, "/backups").requests["init_check"]
+    try:
+        for _ in range(2):
+            assert "no response" in (await check(ignore_backups=False))["backups"]
+        assert (await check(ignore_backups=True))["backups"] == ""
+        assert start.call_count == 1
+    finally:
+        mounted.set()
+
+
+def test_manual_bootstrap_conflicts_with_found(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="found: bootstrap"):
+        make_config(tmp_path, bootstrap="manual", found=True)
