@@ -170,7 +170,6 @@ def bootstrap_from_state(
         identity = asyncio.run(creation)
     except FatalError as error:
         raise BackupError(str(error)) from None
-    tokens = tuple(name.decode() for name in machine.tokens.table)
     kept = [key for key in schedules.persistent_names() if schedules.is_permitted(schedules.table[key])]
     return NewCluster(
         data_dir,
@@ -178,7 +177,7 @@ def bootstrap_from_state(
         identity,
         ended_sessions,
         machine.counts(),
-        tokens,
+        tuple(token.decode() for token in machine.tokens.table),
         tuple(unpack_value(key) for key in kept[:SCHEDULES_SHOWN]),
         len(kept),
         sum(1 for _ in schedules.persistent_names()) - len(kept),
