@@ -39,7 +39,7 @@ SNAPSHOT = Path(__file__).with_name("snapshots") / "cli.txt"
 WITHOUT_SNAPSHOT = {"serve", "http", "ui", "up", "demo", "bench", "completion"}
 # These show the state of each replica, or depend on it, so they start while the cluster is at rest.
 OBSERVERS = ("status", "top", "member list")
-OPERATORS = (*OBSERVERS, "member", "verify", "upgrade", "backup", "token list", "auth")
+OPERATORS = (*OBSERVERS, "init", "member", "verify", "upgrade", "backup", "token list", "auth")
 SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 64 * 1024 * 1024}}
 # Whether `top` finds a client busy enough to list depends on the machine's speed.
 LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
