@@ -12,6 +12,8 @@ Invariants:
   5. A forked child never touches its parent's claims.
   6. While a message that may have crashed a worker is on its last delivery, nothing else is claimed. Messages
      that were prefetched together would otherwise crash together, and all become dead letters.
+  7. A hung worker whose unstarted messages are requeued would get them back. So it claims nothing until it
+     settles a message, or for one more time limit.
 """
 
 from __future__ import annotations
@@ -27,6 +29,10 @@ from raftcoord import Client, Queue, aio
 from raftcoord.client import forking
 from raftcoord.client.background import BackgroundRetry
 from raftcoord.client.logs import get_logger
+from raftcoord.objects.queue.client.acks import AckSender
+from raftcoord.objects.queue.client.backlog import Backlog
+from raftcoord.objects.queue.client.claim_handle import claim_many
+from raftcoord.objects.queue.client.validity import ClaimState
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.errors import (
     ClientClosed,
@@ -45,13 +51,12 @@ logger = get_logger(__name__)
 
 BUFFERED_MAX: Final = 100  # claimed but not yet taken by the worker
 HELD_MAX: Final = 10_000  # hard limit on unsettled messages, whatever the prefetch limit
-# Acknowledgements linger this long, or until half of the prefetch limit is reached. They then share one log
-# entry with the next claim: for short tasks, an fsync on three replicas would cost more than the work.
-LINGER_S: Final = 0.005
 FLUSH_TIMEOUT_S: Final = 5.0  # an outage must not delay a shutdown; the calls continue in the background
 DEAD_LETTERS: Final = "dead/"  # the prefix of the dead-letter queues
 _REJECTED: Final = "rejected by the worker"
 _RETURNED: Final = "returned unfinished by the worker"
+# The message was redelivered or deleted, or the client is still retrying the call.
+_HARMLESS: Final = (LockLost, QueueClosed, ClientClosed, OutcomeUnknown)
 
 Claim = aio.Claim[Any]
 SettleAction = Callable[[Claim], Coroutine[Any, Any, object]]
@@ -83,9 +88,9 @@ async def return_claim(claim: Claim) -> None:
 
     Only a first delivery counts, which marks the message as redelivered.
     """
-    item = claim._batch_item
-    if item is not None and (claim.deliveries > 1 or item.is_untouched):
-        await claim._end(lambda fence: item.uncounted_requeue(), None)
+    state = claim._holdings
+    if claim.deliveries > 1 or state.is_untouched:
+        await claim._end(lambda fence: state.uncounted_requeue(), None)
     else:
         await claim.nack(0, reason=_RETURNED)
 
@@ -108,8 +113,8 @@ def limit_deliveries(queue: Queue[Any], name: str, deliveries_max: int) -> None:
 
 
 def is_lost(claim: Claim) -> bool:
-    """Return whether a claim's session has ended, so that another worker may have its message."""
-    return claim._hold is not None and not claim._hold.is_alive()
+    """Return whether a claim was revoked or its session ended, so that its message is redelivered."""
+    return claim._holdings.is_lost
 
 
 class Prefetcher:
@@ -118,20 +123,29 @@ class Prefetcher:
     Args:
         wake: called on the loop thread when `take` has a new message or an error.
         deliveries_max: the delivery limit of the queues, if they have one.
+        is_working: returns whether the worker is running a task. Only then can it count as hung.
     """
 
-    def __init__(self, client: Client, wake: Callable[[], object], deliveries_max: int | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        wake: Callable[[], object],
+        deliveries_max: int | None = None,
+        is_working: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._client, self._wake, self._deliveries_max = client, wake, deliveries_max
         self._generation = forking.current_generation()
         self._buffered: deque[Claim] = deque()
-        self._pending_acks: deque[Claim] = deque()  # lingering acknowledgements
-        self._is_ack_scheduled = False
+        self._is_working = is_working
+        self._backlog = Backlog(client.aio, starts_on_read=False, confirm_hang=self._confirm_hang)
+        self._acks = AckSender(self._on_failed_ack, self._forget)
         self._prefetch = 0
         self._failure: RaftcoordError | None = None
         # The remaining attributes are used only on the loop thread.
-        self._held: set[Claim] = set()
-        self._suspect: Claim | None = None  # invariant 6
-        self._timer: asyncio.TimerHandle | None = None
+        self._held: dict[ClaimState, Claim] = {}
+        self._suspect: ClaimState | None = None  # invariant 6
+        self._pause: asyncio.TimerHandle | None = None  # invariant 7
+        self._queues: deque[aio.Queue[Any]] = deque()
         self._has_room = asyncio.Event()
         self._consume_lock = asyncio.Lock()
         self._claim_task: asyncio.Task[None] | None = None
@@ -174,6 +188,16 @@ class Prefetcher:
             _on_loop(self._has_room.set)
         return claim
 
+    def start(self, claim: Claim) -> bool:
+        """Start a message's time limit. If its claim has ended, forget the message and return False."""
+        state, backlog = claim._holdings, claim._backlog
+        if backlog is None or backlog.try_start(state):
+            return True
+        if state.is_held and self._client.run(backlog.start(state)):
+            return True
+        _on_loop(lambda: self._forget([state]))
+        return False
+
     def take_now(self, queue: str) -> Claim | None:
         """Claim a queue's next message, bypassing the buffer and the prefetch limit.
 
@@ -190,17 +214,15 @@ class Prefetcher:
         _on_loop(lambda: self._start_settling(claim, action))
 
     def acknowledge_soon(self, claim: Claim) -> None:
-        """Acknowledge a message within `LINGER_S`, without waiting for the response."""
-        self._pending_acks.append(claim)
-        if len(self._pending_acks) >= min(self._prefetch or BUFFERED_MAX, BUFFERED_MAX) // 2:
-            _on_loop(self._send_pending_acks)
-        elif not self._is_ack_scheduled:
-            self._is_ack_scheduled = True
-            _on_loop(self._schedule_acks)
+        """Acknowledge a message in a batch, after 5 ms or at half of the prefetch limit. Does not wait."""
+        if not self._acks.add(claim._holdings):
+            self.settle_soon(claim, acknowledge)
+        elif len(self._acks.queued) >= min(self._prefetch or BUFFERED_MAX, BUFFERED_MAX) // 2:
+            _on_loop(self._acks.send)
 
     def flush(self) -> None:
         """Send lingering acknowledgements, and wait up to `FLUSH_TIMEOUT_S` for all responses."""
-        if self._pending_acks or self._settle_tasks:
+        if self._acks.queued or self._acks.in_flight or self._settle_tasks:
             self._run(self._flush())
 
     def close(self, requeue: SettleAction = requeue_claim) -> None:
@@ -218,15 +240,16 @@ class Prefetcher:
     async def _consume(self, queues: list[aio.Queue[Any]]) -> None:
         names = {queue.name for queue in queues}
         async with self._consume_lock:
-            if self._claim_task is not None:
-                self._claim_task.cancel()
-                await asyncio.wait({self._claim_task})
-            self._claim_task = None
+            task, self._claim_task = self._claim_task, None
+            if task is not None:
+                task.cancel()
+                await asyncio.wait({task})
+            self._queues = deque(queues)
             for claim in self._buffered.copy():
                 if claim.name not in names and self._remove_buffered(claim):
                     self._start_settling(claim, requeue_claim)
             if names:  # detached, because the task outlives the call that starts it
-                self._claim_task = _create_detached_task(self._claim_loop(deque(queues)))
+                self._claim_task = _create_detached_task(self._claim_loop(self._queues))
 
     def _remove_buffered(self, claim: Claim) -> bool:
         """Remove a claim from the buffer, and return whether it was still there."""
@@ -242,8 +265,19 @@ class Prefetcher:
             return False
         return claim.last_failure is None or claim.last_failure.message not in (_REJECTED, _RETURNED)
 
+    def _isolate_suspect(self, claims: list[Claim]) -> list[Claim]:
+        """Return the claims before the first suspect, or that suspect alone. Requeue the others uncounted.
+
+        The cluster has already done this, unless the queue allows more deliveries than `deliveries_max`.
+        """
+        count = next((index for index, claim in enumerate(claims) if self._is_suspect(claim)), len(claims))
+        self._suspect = None if count else claims[0]._holdings
+        for claim in claims[count or 1 :]:
+            self._start_settling(claim, requeue_claim)
+        return claims[: count or 1]
+
     def _free_slots(self) -> int:
-        if self._suspect in self._held:
+        if self._pause is not None or self._suspect in self._held:
             return 0
         held_max = min(self._prefetch or HELD_MAX, HELD_MAX)
         return min(held_max - len(self._held), BUFFERED_MAX - len(self._buffered))
@@ -255,7 +289,10 @@ class Prefetcher:
                 self._has_room.clear()
                 await self._has_room.wait()
             try:
-                claims = await aio.QueueGroup(queues, client=self._client.aio).claim_many(self._free_slots())
+                group = aio.QueueGroup(queues, client=self._client.aio)
+                claims = await claim_many(
+                    group, group._sources, self._free_slots(), None, None, self._backlog
+                )
             except (QueueClosed, SessionLost):  # retry on the recreated queue, or in a new session
                 if not self._client.closed:
                     continue
@@ -267,66 +304,75 @@ class Prefetcher:
                 self._fail(error)
                 return
             retry.reset()
-            self._suspect = claims[0] if self._is_suspect(claims[0]) else None  # the cluster sends it alone
-            self._held.update(claims)
-            self._buffered.extend(claims)
+            self._held.update({claim._holdings: claim for claim in claims})
+            self._buffered.extend(self._isolate_suspect(claims))
             self._wake()
             queues.rotate(-1 - [queue.name for queue in queues].index(claims[-1].name))
 
     async def _claim_now(self, name: str) -> Claim | None:
         async for claim in aio.Queue[Any](name, client=self._client.aio).claims(timeout=0):
-            self._held.add(claim)
+            self._held[claim._holdings] = claim
             return claim
         return None
 
-    def _schedule_acks(self) -> None:
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._send_pending_acks)
+    def _forget(self, states: list[ClaimState]) -> None:
+        for state in states:
+            self._held.pop(state, None)
+        self._resume()
 
-    def _send_pending_acks(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        # Reset before draining, so that a concurrent ack starts a new timer.
-        self._timer = None
-        self._is_ack_scheduled = False
-        while self._pending_acks:
-            self._start_settling(self._pending_acks.popleft(), acknowledge)
-        self._client.aio._cork_writes()
+    def _on_failed_ack(self, error: RaftcoordError) -> None:
+        if not isinstance(error, _HARMLESS):
+            self._fail(error)
+
+    def _confirm_hang(self, limit_s: float) -> bool:
+        """Stop claiming before the backlog requeues its messages (invariant 7)."""
+        if not self._is_working():  # a rate limit, for example, is holding the messages back
+            return False
+        if self._pause is not None:
+            self._pause.cancel()
+        self._pause = asyncio.get_running_loop().call_later(limit_s, self._resume)
+        if self._claim_task is not None and self._claim_task.cancel():
+            self._claim_task = _create_detached_task(self._claim_loop(self._queues))
+        return True
+
+    def _resume(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+        self._has_room.set()
 
     async def _settle(self, claim: Claim, action: SettleAction) -> None:
         if (task := self._start_settling(claim, action)) is not None:
             await task
 
     def _start_settling(self, claim: Claim, action: SettleAction) -> asyncio.Task[None] | None:
-        if claim not in self._held:  # already settled
+        if self._held.pop(claim._holdings, None) is None or claim._holdings.is_finished:  # already settled
             return None
-        self._held.remove(claim)
         task = _create_detached_task(self._run_settle_action(claim, action))
         self._settle_tasks.add(task)
         task.add_done_callback(self._settle_tasks.discard)
-        self._has_room.set()  # the next claim is batched with this request
+        self._resume()  # the next claim is batched with this request
         return task
 
     async def _run_settle_action(self, claim: Claim, action: SettleAction) -> None:
         try:
             await action(claim)
-        except (LockLost, QueueClosed, ClientClosed, OutcomeUnknown) as error:
-            # The message was redelivered or deleted, or the client is still retrying the call.
+        except _HARMLESS as error:
             logger.info("message_not_settled queue=%r error=%r", claim.name, error)
         except RaftcoordError as error:
             self._fail(error)
 
     async def _requeue_all(self, requeue: SettleAction) -> None:
-        self._send_pending_acks()
-        for claim in list(self._held):
+        self._acks.send()
+        for claim in list(self._held.values()):
             self._remove_buffered(claim)
             self._start_settling(claim, requeue)
         await self._flush()
 
     async def _flush(self) -> None:
-        self._send_pending_acks()
-        if self._settle_tasks:
-            await asyncio.wait(self._settle_tasks, timeout=FLUSH_TIMEOUT_S)
+        self._acks.send()
+        if tasks := self._settle_tasks | self._acks.in_flight:
+            await asyncio.wait(tasks, timeout=FLUSH_TIMEOUT_S)
 
     def _fail(self, error: RaftcoordError) -> None:
         self._failure = error

@@ -167,6 +167,30 @@ def _check_redelivered_task(request: Any, **_: Any) -> None:
         _run_for_task(request.app, request.task.backend, request.id, lambda: _report_success(request))
 
 
+def fail_without_running(request: Any, error: Exception) -> None:
+    """Mark a task as failed, and tell its chord and errbacks, unless an earlier run has succeeded."""
+    task = request.task
+
+    def store() -> None:
+        if isinstance(task.backend, Backend) and _report_success(request):
+            return
+        task.backend.mark_as_failure(
+            request.id, error, request=request._context, store_result=request.store_errors
+        )
+        signals.task_failure.send(
+            sender=task,
+            task_id=request.id,
+            exception=error,
+            args=request.args,
+            kwargs=request.kwargs,
+            traceback=None,
+            einfo=None,
+        )
+        request.send_event("task-failed", exception=repr(error), traceback=None)
+
+    _run_for_task(request.app, task.backend, request.id, store)
+
+
 def _report_success(request: Any) -> Any:
     """Return the task's result if it is SUCCESS, and report it to its chord, which counts a member once."""
     backend = request.task.backend

@@ -24,6 +24,7 @@ _CLIENT_OPTIONS: Final = ("session_ttl", "timeout")
 _BACKEND_OPTIONS: Final = frozenset({*_CLIENT_OPTIONS, "retry_policy", "global_keyprefix"})
 _BROKER_OPTIONS: Final = _BACKEND_OPTIONS | {
     "deliveries_max",
+    "fail_dead_letters",
     # kombu itself applies these when it connects:
     "callback",
     "connect_retries_timeout",
@@ -108,7 +109,9 @@ def _warn_about_unknown(options: Iterable[str], known: frozenset[str]) -> None:
     for name in options:
         if name not in known:
             advice = _ADVICE.get(
-                name, "raftcoord's options are session_ttl, timeout and the broker's deliveries_max"
+                name,
+                "raftcoord's options are session_ttl, timeout and the broker's deliveries_max and "
+                "fail_dead_letters",
             )
             warn_once("transport_option_ignored", name, advice)
 

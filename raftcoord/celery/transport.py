@@ -10,6 +10,8 @@ Invariants:
      Celery then drops its reserved tasks and rebinds its temporary queues.
   3. Closing an inherited connection in a forked child has no effect on the cluster.
   4. Each connection has its own command queue, so workers that share a node name all receive every command.
+  5. With `fail_dead_letters`, a queue allows one delivery more than `deliveries_max`. On that delivery, a
+     worker marks the task as failed instead of running it. The worker of the last run may be dead by then.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ import socket
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Collection
+from typing import Any, ClassVar, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base, virtual
@@ -53,7 +55,7 @@ from raftcoord.celery.key_prefix import check_key_prefix
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
 from raftcoord.celery.outages import is_needed_by_task, outlast
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
-from raftcoord.celery.settings import connection_config, warn_about_ignored
+from raftcoord.celery.settings import connection_config, warn_about_ignored, warn_once
 from raftcoord.client import forking
 from raftcoord.client.addresses import PORT_DEFAULT
 from raftcoord.client.logs import get_logger
@@ -83,6 +85,10 @@ class _Delivery(NamedTuple):
 
 class Channel(virtual.Channel):
     """A kombu channel. Only exchange declarations and the message format come from the base class."""
+
+    # Set in a Celery worker, which calls `start` for each task (`task_start.py`). For any other consumer, a
+    # message starts when it is delivered.
+    running_tasks: ClassVar[Collection[Any] | None] = None
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -182,7 +188,10 @@ class Channel(virtual.Channel):
     def _prefetcher(self, *, no_ack: bool) -> Prefetcher:
         if no_ack not in self._prefetchers:
             self._prefetchers[no_ack] = Prefetcher(
-                self._client, self._transport.wake, self._transport.deliveries_max
+                self._client,
+                self._transport.wake,
+                self._transport.deliveries_max,
+                lambda: Channel.running_tasks is None or bool(Channel.running_tasks),
             )
         return self._prefetchers[no_ack]
 
@@ -252,14 +261,51 @@ class Channel(virtual.Channel):
             logger.error("item_dropped queue=%r reason='not a kombu message'", claim.name)
             prefetcher.acknowledge_soon(claim)
             return None
+        starts_later = Channel.running_tasks is not None and is_task(payload) and not no_ack
+        if not (starts_later or prefetcher.start(claim)):
+            return None
         with raise_outages_as():
             chunks = restore_body(self._client, payload)
         payload["properties"]["delivery_tag"] = tag = next(_tags)
         if no_ack:
             self._acknowledge(prefetcher, claim, chunks)
         else:
-            self._unacknowledged[tag] = _Delivery(claim, chunks, task_id_of(payload))
+            self._unacknowledged[tag] = delivery = _Delivery(claim, chunks, task_id_of(payload))
+            self._warn_of_last_delivery(claim, delivery.task_id)
         return self.Message(payload, channel=self)
+
+    def start(self, delivery_tag: int) -> bool:
+        """Start a message's time limit. If its claim has ended, forget the message and return False."""
+        delivery = self._unacknowledged.get(delivery_tag)
+        if delivery is None or self._prefetcher(no_ack=False).start(delivery.claim):
+            return True
+        self._unacknowledged.pop(delivery_tag, None)
+        return False
+
+    def exhaustion(self, delivery_tag: int) -> str | None:
+        """Return why a message must fail instead of running again, or None (invariant 5)."""
+        limit, delivery = self._transport.deliveries_max, self._unacknowledged.get(delivery_tag)
+        if not (self._transport.fails_dead_letters and limit and delivery):
+            return None
+        claim = delivery.claim
+        if claim.deliveries <= limit or self._transport.is_temporary(str(claim.name).removeprefix(QUEUES)):
+            return None
+        return f"the task reached deliveries_max={limit}; last failure: {claim.last_failure or 'unknown'}"
+
+    def dead_letter(self, delivery_tag: int, reason: str) -> None:
+        """Fail an exhausted message's extra delivery, once its task's state is stored."""
+        self._requeue(delivery_tag, lambda claim: claim.nack(reason=reason))
+
+    def _warn_of_last_delivery(self, claim: Claim, task_id: str | None) -> None:
+        """Warn before the task runs, because its worker may not survive it."""
+        if claim.deliveries == self._transport.deliveries_max and not self._transport.fails_dead_letters:
+            logger.warning(
+                "task_on_last_delivery queue=%r task=%r text=%r",
+                claim.name,
+                task_id,
+                "if this delivery fails, the task becomes a dead letter, and its caller and its chord keep "
+                "waiting; set the transport option fail_dead_letters to mark such tasks as failed",
+            )
 
     def _acknowledge(self, prefetcher: Prefetcher, claim: Claim, chunks: Chunks | None) -> None:
         """Acknowledge a message without waiting, and delete its chunked body."""
@@ -340,6 +386,7 @@ class Transport(virtual.Transport):
     Attributes:
         raftcoord: this process's client, set once the connection is established.
         deliveries_max: the transport option, or None.
+        fails_dead_letters: the transport option `fail_dead_letters`.
     """
 
     Channel = Channel
@@ -357,6 +404,7 @@ class Transport(virtual.Transport):
     raftcoord: Client
     config: BrokerConfig
     deliveries_max: int | None
+    fails_dead_letters: bool
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
@@ -386,6 +434,9 @@ class Transport(virtual.Transport):
         warn_about_ignored(self.client)
         self.config = connection_config(self.client)
         self.deliveries_max = check_deliveries_max(self.client.transport_options.get("deliveries_max"))
+        self.fails_dead_letters = bool(self.client.transport_options.get("fail_dead_letters"))
+        if self.fails_dead_letters and not self.deliveries_max:
+            warn_once("transport_option_ignored", "fail_dead_letters", "it requires deliveries_max")
         self.raftcoord = client_for_config(self.config)
         with raise_outages_as():
             outlast(self.raftcoord, self._connect)
@@ -435,12 +486,17 @@ class Transport(virtual.Transport):
         """Return this connection's declaration of a queue, or the defaults if it has none."""
         return self._declared.get(queue) or Target(queue, unused_ttl_ms=control.reply_queue_ttl_ms.get())
 
+    def is_temporary(self, name: str) -> bool:
+        """Whether this connection declared the queue as temporary, so that it has no delivery limit."""
+        return name in self._temporary
+
     def limit_deliveries(self, queue: str) -> None:
         """Store `deliveries_max` in a queue that this connection consumes, unless the queue is temporary."""
         target = self.declared(queue)
         if self.deliveries_max is not None and target.name not in self._temporary:
+            count = self.deliveries_max and self.deliveries_max + self.fails_dead_letters  # invariant 5
             with raise_outages_as(), quota.control_writes():
-                limit_deliveries(queue_handle(self.raftcoord, target), target.name, self.deliveries_max)
+                limit_deliveries(queue_handle(self.raftcoord, target), target.name, count)
 
     def forget(self, queue: str) -> None:
         """Discard the declaration of a deleted queue."""

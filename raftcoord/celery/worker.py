@@ -18,7 +18,7 @@ from kombu.serialization import prepare_accept_content
 
 from raftcoord import ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, BrokerConfig, client_for_config, raise_outages_as, redact_url
-from raftcoord.celery import events, main_loop, time_limits
+from raftcoord.celery import events, main_loop, task_start, time_limits
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.revoking import expire_unless_notice
 from raftcoord.celery.routing import Target, queue_handle
@@ -55,6 +55,7 @@ def prepare(app: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
     main_loop.install()
+    task_start.install()
     time_limits.install()
     offer_cluster_to_tasks(app)
 

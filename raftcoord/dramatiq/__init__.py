@@ -181,8 +181,8 @@ class Broker(dramatiq.Broker):
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _Delivery):
-            if args[0].abandon_if_lost():
-                raise dramatiq.middleware.SkipMessage("the worker's session has ended")
+            if not args[0].start():
+                raise dramatiq.middleware.SkipMessage("the message was requeued before it started")
             _current_delivery.set(args[0])
         super().emit_before(signal, *args, **kwargs)
 
@@ -289,6 +289,11 @@ class _Delivery(dramatiq.MessageProxy):
         self.is_processed = False  # the actor has returned or raised
         self.is_abandoned = False  # it will be redelivered
         self.is_dead_letter = False  # also if an outage hides whether the dead letter was stored
+
+    def start(self) -> bool:
+        """Start the queue's time limit. If the claim has ended, abandon the message and return False."""
+        self.is_abandoned |= not self._prefetcher.start(self._claim)
+        return not self.is_abandoned
 
     def abandon_if_lost(self) -> bool:
         """Abandon the message if its claim is lost. Return whether it is abandoned."""

@@ -28,7 +28,6 @@ from raftcoord import (
     RaftcoordError,
     UnsupportedVersion,
 )
-from raftcoord.cli.claim_watch import ClaimWatch
 from raftcoord.cli.commands.queue_control import cancel, pause, reschedule, resume, take_back
 from raftcoord.cli.commands.queue_get import print_all_items, print_items
 from raftcoord.cli.commands.queue_status import (
@@ -297,7 +296,7 @@ def claim(
             time_limit=time_limit,
         )
         try:
-            return _make_claim_grant(source.claim(timeout, on_lost=on_lost), on_lost, raw)
+            return _make_claim_grant(source.claim(timeout, on_lost=on_lost), raw)
         except (CallTimeout, InconsistentOptions, QueueClosed) as error:
             raise CommandError(str(error), Exit.LOCK_TIMEOUT) from None
 
@@ -305,7 +304,7 @@ def claim(
     return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_QUEUE", **options)
 
 
-def _make_claim_grant(claimed: Claim, on_lost: Callable[[], object], raw: bool) -> Grant:
+def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
     item = format_value(claimed.value, raw=raw)
     content, line_end = (item, b"") if isinstance(item, bytes) else (item.encode(), b"\n")
     environment: dict[str, str | bytes] = {
@@ -318,17 +317,15 @@ def _make_claim_grant(claimed: Claim, on_lost: Callable[[], object], raw: bool) 
         environment["ITEM"] = content
 
     stderr_tail = bytearray() if claimed.client.aio._records_failures else None
-    watch = ClaimWatch(claimed, on_lost)
 
     def release(code: int) -> None:
-        watch.stop()
         try:
             if code == 0:
                 claimed.ack()
             else:
                 claimed.nack(reason=_command_failure(code, stderr_tail or b""))
         except LockLost:
-            if not watch.was_revoked():
+            if claimed._aio._holdings.revocation is None:
                 raise
             raise CommandError(
                 f"the claim on an item of queue {claimed.name!r} exceeded the queue's time limit or was "

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcoord.machine.outcome import DONE, OK
-from raftcoord.objects.queue.client.batch import BatchItem
+from raftcoord.objects.queue.client.validity import ClaimState
 from raftcoord.objects.queue.operations import CancelItem, Nack
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.replica import control, deliveries, items
@@ -34,14 +34,14 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def unprocessed_items_stay_claimed() -> Iterator[None]:
     """The block of a batch does not requeue the items that it left unprocessed."""
-    with patched(BatchItem, is_pending=False):
+    with patched(ClaimState, is_pending=False):
         yield
 
 
 @variant
 def unprocessed_items_count_a_delivery() -> Iterator[None]:
     """The client nacks the unprocessed items of a batch."""
-    with patched(BatchItem, uncounted_requeue=lambda item: Nack(item._key, item._hold.fence, 0)):
+    with patched(ClaimState, uncounted_requeue=lambda item: Nack(item.hold.key, item.hold.fence, 0)):
         yield
 
 

@@ -64,8 +64,9 @@ def history(seed: int) -> list[object]:
 def test_bulk_paths_give_same_responses_and_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     uses = Counter[str]()
     for path in PATHS:
+        original = getattr(Queues, path)
 
-        def counted(*arguments: Any, method: Any = getattr(Queues, path)) -> Any:
+        def counted(*arguments: Any, method: Any = original) -> Any:
             result = method(*arguments)
             uses[method.__name__] += bool(result)
             return result

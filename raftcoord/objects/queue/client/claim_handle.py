@@ -1,4 +1,4 @@
-"""The asyncio `Claim`, a queue item reserved for one consumer, and the worker loop that yields claims.
+"""The asyncio `Claim`, a queue item reserved for one consumer.
 
 Claims give at-least-once delivery. A claim lasts as long as its session, unless the queue has a time limit or
 an operator takes it back.
@@ -17,17 +17,19 @@ from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, NamedTuple, NoReturn, Protocol
 
+from raftcoord.client.call_owner import current_owner
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, TimeoutMessages, checked_count
-from raftcoord.client.holdings import Hold, Holdings
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Guard, LeaseHandle
-from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.client.batch import BatchItem, ClaimBatch
+from raftcoord.objects.queue.client.acks import AckSender
+from raftcoord.objects.queue.client.backlog import Backlog
+from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.declarations import DeclaredOptions
 from raftcoord.objects.queue.client.last_failure import (
     DeliveryFailure,
@@ -35,6 +37,7 @@ from raftcoord.objects.queue.client.last_failure import (
     nack_operation,
     reason_of,
 )
+from raftcoord.objects.queue.client.validity import ClaimState, call_on_loop, watch
 from raftcoord.objects.queue.operations import (
     CLAIMED_MAX,
     REVOKED,
@@ -51,7 +54,6 @@ from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map, as_timed_options
 from raftcoord.protocol.errors import (
     TOO_NEW,
-    CallTimeout,
     Code,
     LockLost,
     QueueClosed,
@@ -61,8 +63,6 @@ from raftcoord.protocol.errors import (
 from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
-
-logger = get_logger(__name__)
 
 # The variants of each operation, newest first.
 CLAIM_ONE: Final = (ClaimExplained, ClaimLabelled, ClaimItem)
@@ -137,18 +137,35 @@ async def claim_many(
     count: int,
     timeout: Timeout,
     on_lost: Callable[[], object] | None,
+    backlog: Backlog | None = None,
 ) -> ClaimBatch[Claim[Any]]:
     """Implement `Queue.claim_many`: return claims that already hold their items."""
     if on_lost is not None:
         # Check first: failing after the request would leave the items claimed with no handle.
         check_function(on_lost, "on_lost")
+    granted = await request_claims(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout)
+    client, owner, last_index = handle.client, current_owner(), None
+    backlog, core, session = backlog or Backlog(client), client.core, client.core.session
     claims: list[Claim[Any]] = []
-    single_sources = [(source,) for source in sources]
-    for claimed in await request_claims(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
-        claim: Claim[Any] = Claim(handle.client, single_sources[claimed[0]], timeout, on_lost)
-        claim._set_item(*claimed[1:])
+    for fields in granted:
+        if fields[0] != last_index:
+            last_index, source = fields[0], (sources[fields[0]],)
+            what = describe_queues(source)
+        claim: Claim[Any] = Claim(client, source, timeout, on_lost, what)
+        claim._set_item(Hold(fields[1], session, core, owner, Claim.KIND, claim._key), *fields[2:])
+        claim._backlog = backlog
         claims.append(claim)
-    return ClaimBatch(claims, [claim._join_batch() for claim in claims])
+    states = [claim._holdings for claim in claims]
+
+    def forget() -> None:
+        for state in states:
+            state.forget(state.hold)
+
+    undo_unless_accepted(forget)
+    backlog.add(states)
+    if on_lost is not None:
+        watch(states)
+    return ClaimBatch(claims, states)
 
 
 @public("raftcoord.aio")
@@ -162,7 +179,10 @@ class Claim(LeaseHandle, Generic[T]):
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = CLAIM_TIMEOUT_MESSAGES
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, which voided its claims")}
 
-    _batch_item: BatchItem | None = None  # only for a claim from `claim_many`
+    _holdings: ClaimState
+    _hold: Hold | None = None
+    _backlog: Backlog | None = None  # set while a claim from a batch waits for its work to start
+    _acks: AckSender | None = None  # set if the block does not wait for its acknowledgement
     _failure: Sequence[Any] | None = None
 
     def __init__(
@@ -171,22 +191,21 @@ class Claim(LeaseHandle, Generic[T]):
         sources: Sequence[Source],
         timeout: Timeout,
         on_lost: Callable[[], object] | None,
+        what: str = "",
     ) -> None:
         # Skip the base constructor: the queue has already validated and packed the name.
         self._client = client
         self._timeout = timeout
         self._on_lost = on_lost
-        self._bind_sources(sources)
-        self._loop: ClaimLoop[T] | None = None  # set if the loop, not the block, awaits the acknowledgement
+        self._bind_sources(sources, what)
         self._item: tuple[bytes, int, bytes | None] | None = None
-        self._hold: Hold | None = None
         self._is_acquiring = False
         self.last_error_code: int | None = None  # stays None if no replica responds
 
-    def _bind_sources(self, sources: Sequence[Source]) -> None:
+    def _bind_sources(self, sources: Sequence[Source], what: str = "") -> None:
         self._sources = sources
         self._name, self._key, _, self._unpack = sources[0]
-        self._holdings = Holdings(f"a claim of {self._what}", self._on_lost)  # errors name the claim
+        self._holdings = ClaimState(f"a claim of {what or self._what}", self._on_lost)
 
     @property
     def _what(self) -> str:
@@ -198,8 +217,10 @@ class Claim(LeaseHandle, Generic[T]):
 
     def __del__(self) -> None:
         # Not `weakref.finalize`, which adds four objects per claim to every full garbage collection.
-        if self._batch_item is not None and not sys.is_finalizing():  # at exit, the client closes
-            self._batch_item.on_claim_collected()
+        if self._hold is None or (state := self._holdings).is_entered:
+            return
+        if state.is_untouched and not sys.is_finalizing() and state.is_pending:  # at exit, the client closes
+            call_on_loop(state.hold.core, state.start_requeue)
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError("a claim cannot be pickled: it belongs to the client that acquired it")
@@ -251,7 +272,12 @@ class Claim(LeaseHandle, Generic[T]):
             QueueClosed: the queue was closed, which removed its items.
             OutcomeUnknown: the call timed out; the client keeps retrying it in the background.
         """
-        await self._end(lambda fence: Ack(self._key, fence), timeout)
+        try:
+            await self._end(lambda fence: Ack(self._key, fence), timeout)
+        except LockLost as error:
+            if self._holdings.revocation is not None:  # workers catch this, and the job runs again
+                self._holdings.log_failed_release(error)
+            raise
 
     @releases(skip_at_exit=False)
     async def nack(
@@ -288,6 +314,7 @@ class Claim(LeaseHandle, Generic[T]):
         for_ms = None if time_limit is None else parse_duration_ms(time_limit, what="time_limit")
         self._content()
         hold = self._holdings.current(self._hold)
+        self._holdings.start()  # the application manages this claim's time, so its batch must not requeue it
         operation, timeout_s = Extend(self._key, hold.fence, for_ms), self._seconds(timeout) or None
         try:
             code, payload = await self._client.request(operation, timeout_s, session=hold.session)
@@ -300,8 +327,7 @@ class Claim(LeaseHandle, Generic[T]):
         """Return the NOT_HOLDER payload that tells a revoked claim from a closed queue, or None."""
         if self._hold is not None and not self._client._is_unsupported(Extend):
             with contextlib.suppress(RaftcoordError):
-                probe = Extend(self._key, self._hold.fence, 0)
-                return (await self._client.request(probe, timeout_s, session=self._hold.session))[1]
+                return (await self._holdings.extend(0, timeout_s))[1]
         return None
 
     def __await__(self) -> Generator[Any, None, Claim[T]]:
@@ -309,7 +335,8 @@ class Claim(LeaseHandle, Generic[T]):
         return self
 
     async def __aenter__(self) -> Claim[T]:
-        await self._enter()
+        if not self._try_enter():
+            await self._enter()
         return self
 
     @releases(skip_at_exit=True)
@@ -321,14 +348,38 @@ class Claim(LeaseHandle, Generic[T]):
     def guard(self) -> Guard[Claim[T]]:
         """Return a context manager that works like the claim, but stops its block if the claim is lost.
 
-        The task inside the block is then cancelled, and the block raises `LockLost`.
+        The task inside the block is then cancelled, and the block raises `LockLost`. The client polls for a
+        timeout or take-back, and notices it within about a second.
         """
-        return Guard(self, self._enter)
+
+        async def enter() -> Hold:
+            hold = await self._enter()
+            self._holdings.on_revoked = guard._on_lost
+            if not self._holdings.is_watched:
+                watch([self._holdings])
+            return hold
+
+        guard = Guard(self, enter)
+        return guard
+
+    def _try_enter(self) -> bool:
+        """Enter the block if that needs no request and cannot fail. Runs on any thread."""
+        state = self._holdings
+        if state.is_held if self._backlog is None else self._backlog.try_start(state):
+            state.is_entered = True
+            return True
+        return False
 
     async def _enter(self) -> Hold:
-        if self._batch_item is not None:
-            self._batch_item.is_entered = True
-        await self._acquire_item()
+        if self._backlog is None:
+            await self._acquire_item()
+        elif not self._backlog.try_start(self._holdings):
+            self._holdings.is_entered = True  # so that its batch leaves it alone meanwhile
+            try:
+                await self._backlog.start(self._holdings)
+            finally:
+                self._holdings.is_entered = False
+        self._holdings.is_entered = True
         return self._holdings.current(self._hold)  # raises if the claim has already ended
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
@@ -342,20 +393,16 @@ class Claim(LeaseHandle, Generic[T]):
 
     def _read(self) -> tuple[bytes, int, bytes | None]:
         """Return the content to the application, which counts as the start of its processing."""
-        if self._batch_item is not None:
-            self._batch_item.is_read = True
+        state = self._holdings
+        state.is_read = True
+        if self._backlog is not None and self._backlog.starts_on_read and not state.is_started:
+            self._backlog.start_unchecked(state)
         return self._content()
-
-    def _join_batch(self) -> BatchItem:
-        assert self._hold is not None
-        self._batch_item = item = BatchItem(self._client, self._key, self._holdings, self._hold)
-        return item
 
     async def _requeue(self) -> None:
         """Like `nack(0)`, but do not count the delivery of an untouched item from a batch."""
-        item = self._batch_item
-        if item is not None and item.is_untouched:
-            await self._end(lambda fence: item.uncounted_requeue(), None)
+        if self._holdings.is_untouched:
+            await self._end(lambda fence: self._holdings.uncounted_requeue(), None)
         else:
             await self.nack(0, reason="requeued by the worker")
 
@@ -366,21 +413,25 @@ class Claim(LeaseHandle, Generic[T]):
             raise RuntimeError("another task is already awaiting this claim; create one claim per task")
         self._is_acquiring = True
         try:
-            self._set_item(*await self._take())
+            fence, *item = await self._take()
         finally:
             self._is_acquiring = False
+        core = self._client.core
+        self._set_item(Hold(fence, core.session, core, current_owner(), self.KIND, self._key), *item)
+        undo_unless_accepted(self._forget_item)
+        if self._on_lost is not None:
+            watch([self._holdings])
 
     def _set_item(
         self,
-        fence: int,
+        hold: Hold,
         blob: bytes,
         deliveries: int,
         headers: bytes | None = None,
         failure: Sequence[Any] | None = None,
     ) -> None:
-        self._hold = self._remember(fence)
-        self._item, self._failure = (blob, deliveries, headers), failure
-        undo_unless_accepted(self._forget_item)
+        self._holdings.on_granted(self._client, hold)
+        self._hold, self._item, self._failure = hold, (blob, deliveries, headers), failure
 
     async def _take(self) -> tuple[Any, ...]:
         declared = self._sources[0].options
@@ -392,6 +443,7 @@ class Claim(LeaseHandle, Generic[T]):
             return await self._call_newest(CLAIM_ONE, (self._key, options), self._timeout)
 
     def _forget_item(self) -> None:
+        self._holdings.forget(self._holdings.hold)
         self._item = self._hold = None
 
     async def _end(self, operation_for: Callable[[int], Operation[None]], timeout: Timeout) -> None:
@@ -402,94 +454,20 @@ class Claim(LeaseHandle, Generic[T]):
     async def _release_after(self, hold: Hold | None, error: BaseException | None) -> None:
         if error is not None:
             await self.nack(reason=error)
-        elif self._loop is None:
+        elif self._acks is None:
             await self.ack()
-        else:
-            await self._loop.start_ack(self)
+        elif not self._acks.add(self._holdings):
+            self._acks.fail(self._holdings, self._holdings.lost_error(self._holdings.hold))
+        elif self._holdings.waiting is None and self._acks.send():  # no buffered item follows
+            await asyncio.sleep(0)
 
     _amend = amend_options
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         if code == Code.NOT_HOLDER and payload == REVOKED:
-            raise LockLost(
-                f"a claim of {self._what} timed out or was taken back, so its delivery counts as failed; "
-                "catch LockLost to keep the worker running, and extend a long job's claim before its limit"
-            )
+            self._holdings.revoke()
+            raise self._holdings.lost_error(self._holdings.hold)
         if code not in TOO_NEW:  # `_call_newest` tries an older variant
             self.last_error_code = code
         check_options_conflict(self._sources, code, payload)
         super()._raise_for_code(code, payload)
-
-
-class ClaimLoop(Generic[T]):
-    """The worker loop behind `Queue.claims`, including pipelined acknowledgements."""
-
-    def __init__(
-        self,
-        handle: Handle,
-        sources: Sequence[Source],
-        timeout: Timeout,
-        on_lost: Callable[[], object] | None,
-        *,
-        ack_with_next: bool,
-    ) -> None:
-        self._handle = handle
-        self._sources = sources
-        self._timeout = timeout
-        self._on_lost = on_lost
-        self._ack_with_next = ack_with_next
-        self._last: Claim[T] | None = None
-        self._acks: set[asyncio.Task[None]] = set()  # in flight
-        self._failure: RaftcoordError | None = None  # the first failed acknowledgement
-
-    def __repr__(self) -> str:
-        return f"<ClaimLoop of {self._handle!r} acks={len(self._acks)}>"
-
-    async def next(self) -> Claim[T] | None:
-        """Return the next claim, which already holds its item, or None if the loop has ended."""
-        claim = None
-        if self._acks and self._failure is None:
-            # Do not block yet: waiting for an item would hide a failed acknowledgement from the caller.
-            with contextlib.suppress(CallTimeout, SessionLost):
-                claim = await self._claim(0)
-            if claim is None and self._acks:
-                await asyncio.wait(self._acks)
-        if claim is None and self._failure is not None:
-            raise self._failure
-        self._last = claim or await self._wait()
-        return self._last
-
-    def _claim(self, timeout: Timeout) -> Claim[T]:
-        claim: Claim[T] = Claim(self._handle.client, self._sources, timeout, self._on_lost)
-        claim._loop = self if self._ack_with_next else None
-        return claim
-
-    async def _wait(self) -> Claim[T] | None:
-        if self._last is not None and self._last.last_error_code == Code.NOT_HOLDER:
-            return None  # the queue was closed during the last claim; waiting again would recreate it
-        deadline = self._handle._deadline(self._timeout)
-        while True:
-            claim = self._claim(deadline.left_s())
-            try:
-                return await claim
-            except (CallTimeout, QueueClosed):
-                if claim.last_error_code is None:  # no response, so the queue may not be empty
-                    raise
-                return None
-            except SessionLost:  # no item was held, so retry in a new session
-                if self._handle.client.closed:
-                    raise
-
-    async def start_ack(self, claim: Claim[T]) -> None:
-        """Send a claim's acknowledgement without waiting for the response."""
-        task = self._handle.client.core.background.start(self._ack(claim))
-        self._acks.add(task)
-        task.add_done_callback(self._acks.discard)
-        await asyncio.sleep(0)  # let the call start, so that closing the client waits for it
-
-    async def _ack(self, claim: Claim[T]) -> None:
-        try:
-            await claim.ack()
-        except RaftcoordError as error:  # also log it, since the caller may have left the loop
-            logger.warning("release_failed object=%s error=%r", claim._what, error)
-            self._failure = self._failure or error

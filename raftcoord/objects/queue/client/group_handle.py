@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, ClassVar, Generic, NoReturn
 
@@ -13,13 +14,13 @@ from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
-    ClaimLoop,
     amend_options,
     check_options_conflict,
     claim_many,
     describe_queues,
 )
 from raftcoord.objects.queue.client.handle import Queue
+from raftcoord.objects.queue.client.worker_loop import ClaimLoop, StopSwitch
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -67,6 +68,7 @@ class QueueGroup(Handle, Generic[T]):
                 raise ValueError(
                     f"{queue._what} uses a different client than the group; pass the same client= to both"
                 )
+        self._stop = StopSwitch()
         self._sources = tuple(queue._sources[0] for queue in handles)
         if len({source.key for source in self._sources}) < len(handles):
             raise ValueError("a group cannot contain the same queue twice")
@@ -108,8 +110,22 @@ class QueueGroup(Handle, Generic[T]):
         *,
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
+        prefetch: int | None = None,
     ) -> AsyncIterator[Claim[T]]:
         """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
-        loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
-        while (claim := await loop.next()) is not None:
-            yield claim
+        loop = ClaimLoop[T](
+            self,
+            self._sources,
+            self._stop,
+            timeout,
+            on_lost=on_lost,
+            ack_with_next=ack_with_next,
+            prefetch=prefetch,
+        )
+        with contextlib.closing(loop):
+            while (claim := await loop.next()) is not None:
+                yield claim
+
+    def stop_claims(self) -> None:
+        """Like `Queue.stop_claims`, for this group's loops."""
+        self._stop.trip()

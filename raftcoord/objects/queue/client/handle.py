@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from queue import Empty
@@ -21,7 +22,6 @@ from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
-    ClaimLoop,
     Source,
     amend_options,
     claim_many,
@@ -46,6 +46,7 @@ from raftcoord.objects.queue.client.listed import (
     parse_item_id,
 )
 from raftcoord.objects.queue.client.requeueing import Requeueing
+from raftcoord.objects.queue.client.worker_loop import ClaimLoop, StopSwitch
 from raftcoord.objects.queue.operations import (
     ALL,
     CLEARED_MAX,
@@ -123,7 +124,9 @@ class Queue(TypedHandle[T]):
             created.
         time_limit: how long a claim may last, unless the worker calls `Claim.extend`; 0, the default for a
             new queue, is unlimited. When it passes, the delivery fails as "timed out", and the item is
-            retried or dead-lettered. The worker is not interrupted, but its `ack` raises `LockLost`.
+            retried or dead-lettered. The worker's `ack` raises `LockLost`; only `guard` and `on_lost` can
+            interrupt it. Waiting in a batch or a prefetch buffer does not count. Set `deliveries_max` too, or
+            one item that hangs will hang every worker in turn.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -165,6 +168,7 @@ class Queue(TypedHandle[T]):
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         self._declared_options = DeclaredOptions(options, self._client, self._key)
+        self._stop = StopSwitch()
         self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
@@ -431,6 +435,9 @@ class Queue(TypedHandle[T]):
 
         A redelivered item on its last delivery (see `deliveries_max`) is returned alone.
 
+        An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
+        whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
+
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
             timeout: None waits indefinitely, 0 does not wait.
@@ -449,6 +456,7 @@ class Queue(TypedHandle[T]):
         *,
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
+        prefetch: int | None = None,
     ) -> AsyncIterator[Claim[T]]:
         """Claim items one at a time, as a worker loop.
 
@@ -464,13 +472,34 @@ class Queue(TypedHandle[T]):
             ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
                 trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it
                 ends. After a `break`, the error is only logged.
+            prefetch: claim up to this many items at once (1 to 1,000), and acknowledge finished blocks in
+                batches, within 5 ms. A failed acknowledgement is only logged, unless `ack_with_next` is set
+                too. A crash repeats the finished items whose acknowledgements were not committed, and counts
+                a delivery for the unstarted items, so `deliveries_max` should not be 1.
 
         Raises:
             CallTimeout: no replica responded within the timeout.
         """
-        loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
-        while (claim := await loop.next()) is not None:
-            yield claim
+        loop = ClaimLoop[T](
+            self,
+            self._sources,
+            self._stop,
+            timeout,
+            on_lost=on_lost,
+            ack_with_next=ack_with_next,
+            prefetch=prefetch,
+        )
+        with contextlib.closing(loop):
+            while (claim := await loop.next()) is not None:
+                yield claim
+
+    def stop_claims(self) -> None:
+        """End this handle's `claims` loops: a waiting loop at once, and a busy loop after its current item.
+
+        Prefetched items are requeued without counting a delivery. Later loops on this handle end immediately.
+        This does not block, so a signal handler may call it, as may any thread.
+        """
+        self._stop.trip()
 
     async def clear(self, timeout: Timeout = None) -> int:
         """Remove all waiting and delayed items, and return how many were removed.
@@ -566,8 +595,8 @@ class Queue(TypedHandle[T]):
     async def take_back(self, fence: int, timeout: Timeout = None, *, delay: Timeout = None) -> bool:
         """End any worker's claim as a failed delivery. Return False if the claim had already ended.
 
-        The item is retried or dead-lettered as after a `nack`. The worker is not interrupted, but its `ack`
-        raises `LockLost`.
+        The item is retried or dead-lettered as after a `nack`. The worker's `ack` raises `LockLost`; only
+        `guard` and `on_lost` can interrupt it.
 
         Args:
             fence: the claim's fencing token, from `claimed`.

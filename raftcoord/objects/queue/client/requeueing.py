@@ -103,7 +103,7 @@ class Requeueing:
                 if claim.last_error_code is None:  # no response, so the queue may not be empty
                     raise
                 return 0
-            item = claim._join_batch()
+            item = claim._holdings
             try:
                 claimed = claim._content()[0], claim.headers
                 # Otherwise the head changed after it was listed.

@@ -66,9 +66,21 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
         *,
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
+        prefetch: int | None = None,
     ) -> Iterator[Claim[T]]:
         """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
-        return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
+        return self._claims(
+            Claim,
+            timeout,
+            on_lost=on_callback_thread(on_lost),
+            ack_with_next=ack_with_next,
+            prefetch=prefetch,
+        )
+
+    def stop_claims(self) -> None:
+        """Like `Queue.stop_claims`, for this group's loops."""
+        with on_behalf_of_this_thread():
+            self._aio.stop_claims()
 
 
 @public("raftcoord")
@@ -94,8 +106,7 @@ class Claim(SyncClaim, Generic[T]):
     @property
     def value(self) -> T:
         """The item's value."""
-        with on_behalf_of_this_thread():
-            return self._aio.value
+        return self._value()
 
     @property
     def deliveries(self) -> int:
@@ -159,8 +170,9 @@ class Claim(SyncClaim, Generic[T]):
         self._client.run(self._aio.extend(time_limit, timeout))
 
     def __enter__(self) -> Claim[T]:
-        self._client.run(self._aio.__aenter__())
-        return self
+        return self._aenter(
+            Claim,
+        )
 
     @interrupt_safe_exit
     def __exit__(
@@ -201,7 +213,9 @@ class Queue(SyncQueue, Generic[T]):
             created.
         time_limit: how long a claim may last, unless the worker calls `Claim.extend`; 0, the default for a
             new queue, is unlimited. When it passes, the delivery fails as "timed out", and the item is
-            retried or dead-lettered. The worker is not interrupted, but its `ack` raises `LockLost`.
+            retried or dead-lettered. The worker's `ack` raises `LockLost`; only `guard` and `on_lost` can
+            interrupt it. Waiting in a batch or a prefetch buffer does not count. Set `deliveries_max` too, or
+            one item that hangs will hang every worker in turn.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -433,6 +447,9 @@ class Queue(SyncQueue, Generic[T]):
 
         A redelivered item on its last delivery (see `deliveries_max`) is returned alone.
 
+        An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
+        whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
+
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
             timeout: None waits indefinitely, 0 does not wait.
@@ -451,6 +468,7 @@ class Queue(SyncQueue, Generic[T]):
         *,
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
+        prefetch: int | None = None,
     ) -> Iterator[Claim[T]]:
         """Claim items one at a time, as a worker loop.
 
@@ -466,11 +484,30 @@ class Queue(SyncQueue, Generic[T]):
             ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
                 trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it
                 ends. After a `break`, the error is only logged.
+            prefetch: claim up to this many items at once (1 to 1,000), and acknowledge finished blocks in
+                batches, within 5 ms. A failed acknowledgement is only logged, unless `ack_with_next` is set
+                too. A crash repeats the finished items whose acknowledgements were not committed, and counts
+                a delivery for the unstarted items, so `deliveries_max` should not be 1.
 
         Raises:
             CallTimeout: no replica responded within the timeout.
         """
-        return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
+        return self._claims(
+            Claim,
+            timeout,
+            on_lost=on_callback_thread(on_lost),
+            ack_with_next=ack_with_next,
+            prefetch=prefetch,
+        )
+
+    def stop_claims(self) -> None:
+        """End this handle's `claims` loops: a waiting loop at once, and a busy loop after its current item.
+
+        Prefetched items are requeued without counting a delivery. Later loops on this handle end immediately.
+        This does not block, so a signal handler may call it, as may any thread.
+        """
+        with on_behalf_of_this_thread():
+            self._aio.stop_claims()
 
     def clear(self, timeout: Timeout = None) -> int:
         """Remove all waiting and delayed items, and return how many were removed.
@@ -538,8 +575,8 @@ class Queue(SyncQueue, Generic[T]):
     def take_back(self, fence: int, timeout: Timeout = None, *, delay: Timeout = None) -> bool:
         """End any worker's claim as a failed delivery. Return False if the claim had already ended.
 
-        The item is retried or dead-lettered as after a `nack`. The worker is not interrupted, but its `ack`
-        raises `LockLost`.
+        The item is retried or dead-lettered as after a `nack`. The worker's `ack` raises `LockLost`; only
+        `guard` and `on_lost` can interrupt it.
 
         Args:
             fence: the claim's fencing token, from `claimed`.

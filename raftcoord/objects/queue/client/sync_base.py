@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -9,12 +10,13 @@ from typing import Any, Self, TypeVar
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
 from raftcoord.objects.queue.client.batch import ClaimBatch
-from raftcoord.objects.queue.client.claim_handle import Claim, ClaimLoop
+from raftcoord.objects.queue.client.claim_handle import Claim
 from raftcoord.objects.queue.client.group_handle import QueueGroup
 from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.queue.client.last_failure import described
 from raftcoord.objects.queue.client.listed import QueueItem
 from raftcoord.objects.queue.client.requeueing import Requeueing
+from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
@@ -40,21 +42,34 @@ class SyncClaimBatch(list[_C]):
 
 
 class SyncClaim(SyncLeaseHandle):
-    """Base of the synchronous `Claim`. Describes an exception in the caller's thread."""
+    """Base of the synchronous `Claim`. What needs no request runs in the caller's thread."""
 
     _aio: Claim[Any]
 
     def _nack(self, delay: Timeout, timeout: Timeout, *, reason: str | BaseException | None) -> None:
         self._client.run(self._aio.nack(delay, timeout, reason=described(reason)))
 
+    def _value(self) -> Any:
+        return self._aio.value
+
+    def _aenter(self, sync_class: type[SyncClaim]) -> Self:
+        if not self._aio._try_enter():
+            self._client.run(self._aio.__aenter__())
+        return self
+
+    def _still_holds(self) -> Callable[[], bool]:
+        return lambda: self._aio._holdings.is_held
+
     def _aexit(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._client.run(self._aio.__aexit__(kind, described(error), trace))
+        acks = self._aio._acks
+        if error is not None or acks is None or not acks.add(self._aio._holdings):
+            self._client.run(self._aio.__aexit__(kind, described(error), trace))
 
 
 class SyncClaiming(SyncHandle):
-    """Batch claims and claim loops. A loop claims each item only when the caller's thread asks for it."""
+    """Batch claims and claim loops. A loop claims only when the caller's thread asks for an item."""
 
     _aio: QueueGroup[Any] | Queue[Any]
 
@@ -73,13 +88,26 @@ class SyncClaiming(SyncHandle):
         *,
         on_lost: Callable[[], object] | None,
         ack_with_next: bool,
+        prefetch: int | None,
     ) -> Iterator[_C]:
         def wrap(claim: Claim[Any] | None) -> _C | None:
             return None if claim is None else sync_class(self._client, claim)
 
-        loop = ClaimLoop[Any](self._aio, self._aio._sources, timeout, on_lost, ack_with_next=ack_with_next)
-        while (claim := self._client.run(loop.next(), wrap)) is not None:
-            yield claim
+        aio = self._aio
+        loop = ClaimLoop[Any](
+            aio,
+            aio._sources,
+            aio._stop,
+            timeout,
+            on_lost=on_lost,
+            ack_with_next=ack_with_next,
+            prefetch=prefetch,
+        )
+        with contextlib.closing(loop):
+            while (claim := self._client.run(loop.next(), wrap)) is not None:
+                yield claim
+                while (buffered := loop.take()) is not None:
+                    yield sync_class(self._client, buffered)
 
 
 class SyncQueueGroup(SyncClaiming):

@@ -1,0 +1,140 @@
+"""Sends the acknowledgements that a worker does not wait for, in batches.
+
+Invariants:
+  1. A queued acknowledgement is sent within `LINGER_S`, by `send`, or when the client closes.
+  2. A claim that was lost does not keep the others in its batch from being acknowledged.
+  3. Every acknowledgement that fails is logged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections import deque
+from collections.abc import Callable
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
+from raftcoord.client.session.interface import SessionAccess
+from raftcoord.objects.queue.client.validity import ClaimState, call_on_loop
+from raftcoord.objects.queue.operations import REVOKED, Ack
+from raftcoord.objects.store.operations import PARTS_MAX, CommitInOrder
+from raftcoord.protocol.errors import Code, QueueClosed, RaftcoordError, SessionLost, exception_for
+
+# Acknowledgements wait this long for the next claim, to share its log entry. For short jobs, an fsync on
+# three replicas would cost more than the work.
+LINGER_S: Final = 0.005
+
+
+class AckSender:
+    """The acknowledgements of one worker. Use it on the event loop, unless noted otherwise.
+
+    Args:
+        on_failure: called with the error of each acknowledgement that fails.
+        on_sent: called with the claims whose acknowledgements have just left the queue.
+
+    Attributes:
+        queued: the finished claims that are not acknowledged yet.
+        in_flight: a task for each request that has no response yet.
+    """
+
+    def __init__(
+        self,
+        on_failure: Callable[[RaftcoordError], object],
+        on_sent: Callable[[list[ClaimState]], object] = lambda states: None,
+    ) -> None:
+        self._on_failure, self._on_sent = on_failure, on_sent
+        self.queued: deque[ClaimState] = deque()
+        self.in_flight: set[asyncio.Task[None]] = set()
+        self._has_timer = False
+        self._sent_at = 0.0  # by the event loop's clock
+
+    def add(self, state: ClaimState) -> bool:
+        """End a claim and queue its acknowledgement. Return False if it has already ended. Thread-safe."""
+        if not state.is_held:
+            return False
+        self.queued.append(state)  # first, because an interrupt must not leave the claim held and forgotten
+        state.finish()
+        if not self._has_timer:
+            self._has_timer = True
+            core = state.hold.core
+            call_on_loop(core, lambda: self._linger(core, LINGER_S))
+        return True
+
+    def _linger(self, core: SessionAccess, delay_s: float) -> None:
+        core.loop.call_later(delay_s, self._on_timer, core, self._sent_at, context=contextvars.Context())
+
+    def _on_timer(self, core: SessionAccess, sent_at: float) -> None:
+        if sent_at != self._sent_at:  # the worker is sending its own; staying armed saves it a wake-up call
+            self._linger(core, self._sent_at + LINGER_S - core.loop.time())
+        else:
+            self._has_timer = False  # before draining the queue, so that a concurrent `add` starts a timer
+            self.send()
+
+    def send(self) -> bool:
+        """Start sending the queued acknowledgements. Return False if there are none.
+
+        A request that follows after one `asyncio.sleep(0)` goes out behind them, in the same write.
+        """
+        if not self.queued or (core := self.queued[0].hold.core).is_closing:  # closing sends them
+            return False
+        self._sent_at = core.loop.time()
+        states = [self.queued.popleft() for _ in range(len(self.queued))]
+        for _, group in groupby(states, attrgetter("hold.session.id")):
+            same_session = list(group)
+            for start in range(0, len(same_session), PARTS_MAX):
+                task = core.background.start(self._send_batch(same_session[start : start + PARTS_MAX]))
+                self.in_flight.add(task)
+                task.add_done_callback(self.in_flight.discard)
+        self._on_sent(states)
+        return True
+
+    async def _send_batch(self, states: list[ClaimState]) -> None:
+        core, session = states[0].hold.core, states[0].hold.session
+        states[0].client._cork_writes()
+        if len(states) == 1:
+            await self._send_one(states[0])
+            return
+        commit = CommitInOrder([], [Ack(state.hold.key, state.hold.fence) for state in states])
+        with contextlib.suppress(RaftcoordError):
+            # Unlike a single acknowledgement, a transaction is not retried after its timeout.
+            code, _ = await core.request(commit, SESSION_BOUND_TIMEOUT_S, session)
+            if not code:
+                for state in states:
+                    core.forget(state.hold)
+                return
+        await asyncio.gather(*map(self._send_one, states))  # invariant 2
+
+    async def _send_one(self, state: ClaimState) -> None:
+        hold, failure = state.hold, None
+        try:
+            code, payload = await hold.core.request(Ack(hold.key, hold.fence), None, hold.session)
+            if code:
+                failure = _refusal(state, code, payload)
+        except SessionLost:
+            failure = state.lost_error(hold)
+        except RaftcoordError as error:
+            if hold.core.is_closing:  # closing sends it
+                return
+            failure = error
+        hold.core.forget(hold)
+        if failure is not None:
+            self.fail(state, failure)
+
+    def fail(self, state: ClaimState, error: RaftcoordError) -> None:
+        """End a finished claim that cannot be acknowledged (invariant 3)."""
+        state.forget(state.hold)
+        state.log_failed_release(error)
+        self._on_failure(error)
+
+
+def _refusal(state: ClaimState, code: int, payload: object) -> RaftcoordError:
+    if code != Code.NOT_HOLDER:
+        return exception_for(code, f"{state._what} was not acknowledged: {payload}")
+    if payload != REVOKED:
+        return QueueClosed(f"{state._what} is void, because the queue was closed")
+    state.revoke()
+    return state.lost_error(state.hold)

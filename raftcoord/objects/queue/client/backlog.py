@@ -1,0 +1,227 @@
+"""Claims that wait in a worker until their work starts: in a batch, a prefetch buffer or a broker.
+
+The cluster counts a time limit from the grant. The backlog extends claims so that it counts from the start.
+
+Invariants:
+  1. Waiting costs a claim at most `FRESH_S` of its time limit.
+  2. While the cluster responds, a claim starts only if it was confirmed within the last `POLL_S`.
+  3. After a whole time limit without a start, the worker counts as hung, and its unstarted items are requeued
+     uncounted. So no claim ends earlier than its grant allowed.
+  4. Nothing is written to the log for a queue without a time limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.logs import get_logger
+from raftcoord.client.session.interface import SessionAccess
+from raftcoord.client.states import ClientState
+from raftcoord.objects.queue.client.validity import POLL_S, ClaimState, call_on_loop, check
+from raftcoord.objects.queue.operations import Extend, QueueSummary, Summarize
+from raftcoord.protocol.errors import RaftcoordError
+
+logger = get_logger(__name__)
+
+FRESH_S: Final = 0.1  # a claim that starts this soon after its grant needs no request
+_EXTEND_AFTER: Final = 0.5  # of the time limit
+_OVERDUE_AFTER: Final = 0.75  # of the time limit; an extension in the background might then come too late
+_CHECK_TIMEOUT_S: Final = 1.0
+_CHECK_PAUSE_S: Final = 10.0  # after a check without a response, so that an outage does not delay every start
+_CHECKED_TOGETHER: Final = 256
+
+
+class _Options(NamedTuple):
+    asked_at: float
+    given: dict[str, Any]
+
+    @property
+    def limit_s(self) -> float:
+        return float(self.given.get("time_limit_ms") or 0) / 1000
+
+
+class Backlog:
+    """The unstarted claims of one worker. Use it on the event loop, unless noted otherwise.
+
+    Args:
+        starts_on_read: whether reading an item starts its work. A broker decodes its messages much earlier.
+        confirm_hang: called with the time limit before items are requeued. It returns False to keep them.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClientBase,
+        *,
+        starts_on_read: bool = True,
+        confirm_hang: Callable[[float], bool] = lambda limit_s: True,
+    ) -> None:
+        self.starts_on_read = starts_on_read
+        self._client, self._confirm_hang, self._now = client, confirm_hang, client.clock.now
+        self._waiting: dict[ClaimState, bool] = {}  # an ordered set; every value is True
+        self._options: dict[bytes, _Options] = {}  # by queue
+        self._reading_options = asyncio.Lock()
+        self._started_at = self._checked_at = self._silent_at = -math.inf
+        self._check_count = 1
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_at = math.inf  # of the timer
+        self._is_keeping = False
+
+    def add(self, states: Sequence[ClaimState]) -> None:
+        """Add the claims of a response that has just arrived."""
+        now, waiting, core = self._now(), self._waiting, states[0].hold.core
+        can_be_revoked = not self._client._is_unsupported(Extend)
+        received_at = now if can_be_revoked else math.inf  # such a claim stays fresh
+        for state in states:
+            state.waiting, waiting[state] = waiting, True
+            state.received_at = state.extended_at = state.checked_at = received_at
+            core.release_on_close(state.hold, state.operation_on_close)
+        if can_be_revoked:
+            self._keep_at(core, now + FRESH_S)
+
+    # Starting.
+
+    def try_start(self, state: ClaimState) -> bool:
+        """Start a claim if that needs no response from the cluster. Otherwise, call `start`. Thread-safe."""
+        now = self._started_at = self._now()
+        if now - state.extended_at < FRESH_S:
+            return state.start()
+        is_certain = now - state.checked_at < POLL_S and not self._has_used(state, _OVERDUE_AFTER)
+        return is_certain and state.hold.key in self._options and self.start_unchecked(state)
+
+    def start_unchecked(self, state: ClaimState) -> bool:
+        """Start a claim, and restart its time limit in the background. Thread-safe."""
+        now = self._started_at = self._now()
+        if not state.start():
+            return False
+        if state.limit_s != 0 and now - state.extended_at >= FRESH_S:
+            core = state.hold.core
+            call_on_loop(core, lambda: core.is_closing or core.background.start(self._extend(state)))
+        return True
+
+    async def start(self, state: ClaimState) -> bool:
+        """Check a claim and restart its time limit. Return False if it has ended, and must not start."""
+        is_silent = self._now() - self._silent_at < _CHECK_PAUSE_S and not self._has_used(
+            state, _OVERDUE_AFTER
+        )
+        if state.is_held and self._client.state is ClientState.CONNECTED and not is_silent:
+            try:
+                async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                    await self._confirm(state)
+            except TimeoutError:
+                self._silent_at = self._now()
+        if self._has_used(state, 1) and not state.is_void:
+            state.give_back("its time limit passed while the cluster did not respond")
+        return self.start_unchecked(state)
+
+    def _has_used(self, state: ClaimState, fraction: float) -> bool:
+        """Whether this fraction of the claim's time limit has passed, judging by the last known limit."""
+        limit_s = state.limit_s
+        if limit_s is None and (options := self._options.get(state.hold.key)) is not None:
+            limit_s = options.limit_s
+        return self._now() - state.extended_at >= fraction * (limit_s or math.inf)
+
+    async def _confirm(self, state: ClaimState) -> None:
+        await self._learn_limit(state)
+        if self._has_used(state, _OVERDUE_AFTER):
+            await self._extend(state)
+        elif (now := self._now()) - state.checked_at >= POLL_S:
+            # Look as far ahead as the worker is fast: it should wait for about one check per second.
+            is_fast = now - self._checked_at < POLL_S
+            count = min(2 * self._check_count, _CHECKED_TOGETHER) if is_fast else (self._check_count + 1) // 2
+            self._checked_at, self._check_count = now, count
+            following = [other for other in self._waiting.copy() if other is not state]
+            await check([state, *following[: count - 1]])
+
+    # Time limits.
+
+    async def read_options(self, state: ClaimState) -> dict[str, Any]:
+        """Return the options of a claim's queue, or {} if the cluster does not report them promptly."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                await self._learn_limit(state)
+        options = self._options.get(state.hold.key)
+        return {} if options is None else options.given
+
+    async def _learn_limit(self, state: ClaimState) -> None:
+        if state.limit_s is not None or self._client._is_unsupported(Summarize):
+            return
+        hold = state.hold
+        with contextlib.suppress(RaftcoordError):
+            async with self._reading_options:
+                options = self._options.get(hold.key)
+                # A read from before the grant would miss a limit that was configured in between.
+                if options is None or options.asked_at < state.received_at:
+                    asked_at = self._now()
+                    code, summary = await hold.core.request(Summarize(hold.key), None, hold.session)
+                    given = None if code else QueueSummary(*summary).options
+                    options = self._options[hold.key] = _Options(asked_at, given or {})
+                state.limit_s = options.limit_s
+
+    async def _extend(self, state: ClaimState) -> None:
+        await self._learn_limit(state)
+        if state.limit_s and state.is_held:
+            sent_at = self._now()
+            with contextlib.suppress(RaftcoordError):
+                # Name the duration, because a claim keeps its deadline when the queue's limit is removed.
+                code, _ = await state.extend(round(state.limit_s * 1000))
+                if not code:
+                    state.extended_at = state.checked_at = sent_at
+
+    def _keep_at(self, core: SessionAccess, due_at: float) -> None:
+        if due_at < self._due_at and not self._is_keeping:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._due_at, delay_s = due_at, max(due_at - self._now(), FRESH_S / 2)
+            self._timer = core.loop.call_later(delay_s, self._on_timer, core, context=contextvars.Context())
+
+    def _on_timer(self, core: SessionAccess) -> None:
+        self._timer, self._due_at = None, math.inf
+        if self._waiting and not core.is_closing:
+            self._is_keeping = True
+            core.background.start(self._keep(core))
+
+    def _hung_at(self, state: ClaimState) -> float:
+        return max(state.received_at, self._started_at) + (state.limit_s or math.inf)
+
+    def _attention_at(self, state: ClaimState) -> float:
+        if state.limit_s == 0 or state.is_void:
+            return math.inf
+        if state.limit_s is None:
+            return state.received_at + FRESH_S
+        return min(state.extended_at + _EXTEND_AFTER * state.limit_s, self._hung_at(state))
+
+    async def _keep(self, core: SessionAccess) -> None:
+        """Extend the waiting claims that are due, or requeue them if the worker hangs (invariant 3)."""
+        try:
+            now = self._now()
+            due = [state for state in self._waiting.copy() if self._attention_at(state) <= now]
+            for state in due:
+                await self._learn_limit(state)
+            if hung := [state for state in due if self._hung_at(state) <= now]:
+                self._on_hang(hung)
+            aging = [
+                state for state in due if state in self._waiting and self._has_used(state, _EXTEND_AFTER)
+            ]
+            await asyncio.gather(*map(self._extend, aging))
+        finally:
+            self._is_keeping = False
+        self._keep_at(core, min(map(self._attention_at, self._waiting.copy()), default=math.inf))
+
+    def _on_hang(self, states: Sequence[ClaimState]) -> None:
+        limit_s = states[0].limit_s
+        assert limit_s
+        if not self._confirm_hang(limit_s):
+            self._started_at = self._now()
+            return
+        why = f"the worker has started no item for the queue's time limit of {limit_s:g} s"
+        logger.warning(
+            "unstarted_items_requeued object=%s count=%d text=%r", states[0]._what, len(states), why
+        )
+        for state in states:
+            state.give_back(why)

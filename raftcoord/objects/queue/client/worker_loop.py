@@ -1,0 +1,221 @@
+"""The worker loop behind `Queue.claims`: one item at a time, pipelined, or prefetched.
+
+Invariants:
+  1. The loop claims only when its worker asks for an item and the buffer is empty. So a busy or hung worker
+     takes nothing from an idle one, and an item that the cluster delivers alone is also processed alone.
+  2. Queued acknowledgements are sent before the next claim, in the same write.
+  3. When the loop ends, for whatever reason, its buffered items are requeued uncounted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Generic
+
+from raftcoord.client.handle import Handle, checked_count
+from raftcoord.client.logs import get_logger
+from raftcoord.client.session.interface import SessionAccess
+from raftcoord.client.timeouts import Timeout
+from raftcoord.client.typed_values import T
+from raftcoord.objects.queue.client.acks import LINGER_S, AckSender
+from raftcoord.objects.queue.client.backlog import Backlog
+from raftcoord.objects.queue.client.claim_handle import Claim, Source, claim_many
+from raftcoord.objects.queue.client.validity import call_on_loop
+from raftcoord.objects.queue.operations import CLAIMED_MAX
+from raftcoord.protocol.errors import CallTimeout, Code, QueueClosed, RaftcoordError, SessionLost
+
+logger = get_logger(__name__)
+
+
+class StopSwitch:
+    """Ends the loops of one handle. `trip` takes no lock, so a signal handler may call it."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._waiting: set[asyncio.Task[Any]] = set()
+
+    def trip(self) -> None:
+        self.is_set = True
+        for task in self._waiting.copy():
+            with contextlib.suppress(RuntimeError):  # its event loop is closed
+                task.get_loop().call_soon_threadsafe(self._interrupt, task)
+
+    def _interrupt(self, task: asyncio.Task[Any]) -> None:
+        if task in self._waiting:
+            self._waiting.remove(task)
+            task.cancel()  # a claim that is granted meanwhile is undone, uncounted
+
+    async def until_set(self, wait: Callable[[], Awaitable[None]]) -> None:
+        """Await `wait()`, and cancel it when the switch is set."""
+        task = asyncio.current_task()
+        assert task is not None
+        cancelling = task.cancelling()
+        self._waiting.add(task)  # before reading the flag, which `trip` writes first
+        try:
+            if not self.is_set:
+                await wait()
+        except asyncio.CancelledError:
+            if task in self._waiting or task.uncancel() > cancelling:  # other code cancelled the task
+                raise
+        finally:
+            self._waiting.discard(task)
+
+
+class ClaimLoop(Generic[T]):
+    """One call of `claims`. Use it on the event loop, unless noted otherwise."""
+
+    def __init__(
+        self,
+        handle: Handle,
+        sources: Sequence[Source],
+        stop: StopSwitch,
+        timeout: Timeout,
+        *,
+        on_lost: Callable[[], object] | None,
+        ack_with_next: bool,
+        prefetch: int | None,
+    ) -> None:
+        self._handle, self._sources, self._stop = handle, sources, stop
+        self._timeout, self._on_lost = timeout, on_lost
+        self._count = 1 if prefetch is None else checked_count(prefetch, CLAIMED_MAX, "prefetch")
+        self._defers_acks = ack_with_next or prefetch is not None
+        self._raises_failures = ack_with_next
+        self._acks = AckSender(self._on_failed_ack)
+        self._backlog = Backlog(handle.client)
+        self._buffer: deque[Claim[T]] = deque()
+        self._core: SessionAccess | None = None  # set once the loop may leave something behind
+        self._last: Claim[T] | None = None
+        self._failure: RaftcoordError | None = None  # the first failed acknowledgement
+        self._has_ended = False
+        self._inspected: set[bytes] = set()  # the queues whose delivery limit was checked
+        self._now = handle.client.clock.now
+        self._yielded_at = 0.0  # to the event loop
+
+    def __repr__(self) -> str:
+        return f"<ClaimLoop of {self._handle!r} buffered={len(self._buffer)}>"
+
+    def take(self) -> Claim[T] | None:
+        """Return the next claim if that needs no request. Otherwise, call `next`. Runs on any thread."""
+        if not self._buffer or self._has_ended or self._stop.is_set:
+            return None
+        return self._pop() if self._count == 1 or self._backlog.try_start(self._buffer[0]._holdings) else None
+
+    def _pop(self) -> Claim[T]:
+        claim = self._last = self._buffer.popleft()
+        claim._backlog, claim._holdings.is_hidden = None, False
+        return claim
+
+    async def next(self) -> Claim[T] | None:
+        """Return the next claim, which already holds its item, or None if the loop has ended."""
+        if self._buffer and self._now() - self._yielded_at > LINGER_S:
+            # Blocks that never await would starve the acknowledgements and the session's keepalives.
+            if self._acks.send():
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)
+            self._yielded_at = self._now()
+        while not (self._has_ended or self._stop.is_set):
+            if not self._buffer:
+                await self._stop.until_set(self._refill)
+            elif (claim := self.take()) is not None:
+                return claim
+            elif self._count == 1 or await self._backlog.start(self._buffer[0]._holdings):
+                return self._pop()
+            else:
+                self._buffer.popleft()
+        if tasks := self._start_closing():
+            await asyncio.wait(tasks, timeout=self._handle.client._timeout_s)
+        if self._failure is not None:
+            raise self._failure
+        return None
+
+    def close(self) -> None:
+        """Send the queued acknowledgements and requeue the buffer, in the background. Runs on any thread."""
+        if self._core is not None:
+            call_on_loop(self._core, self._start_closing)
+
+    def _start_closing(self) -> list[asyncio.Task[None]]:
+        self._has_ended, self._core = True, None
+        self._acks.send()
+        tasks = [claim._holdings.start_requeue() for claim in self._buffer if claim._holdings.is_held]
+        self._buffer.clear()
+        return [*tasks, *self._acks.in_flight]
+
+    def _on_failed_ack(self, error: RaftcoordError) -> None:
+        if self._raises_failures:
+            self._failure = self._failure or error
+        elif isinstance(error, QueueClosed):
+            self._has_ended = True
+
+    async def _refill(self) -> None:
+        """Claim more items, or end the loop."""
+        if self._acks.send():
+            await asyncio.sleep(0)  # invariant 2
+        if self._acks.in_flight and self._failure is None:
+            # Do not block yet: waiting for an item would hide a failed acknowledgement from the caller.
+            try:
+                return await self._claim(self._new_claim(0))
+            except (CallTimeout, SessionLost):
+                if self._acks.in_flight:
+                    await asyncio.wait(self._acks.in_flight)
+        # If the queue was closed during the last claim, waiting again would recreate it.
+        was_closed = self._last is not None and self._last.last_error_code == Code.NOT_HOLDER
+        if self._has_ended or was_closed or self._failure is not None or not await self._wait():
+            self._has_ended = True
+        return None
+
+    async def _wait(self) -> bool:
+        """Wait for items. Return False after the timeout, or if a queue was closed."""
+        deadline = self._handle._deadline(self._timeout)
+        while True:
+            claim = self._new_claim(deadline.left_s())
+            try:
+                await self._claim(claim)
+            except (CallTimeout, QueueClosed):
+                if claim.last_error_code is None:  # no response, so the queue may not be empty
+                    raise
+                return False
+            except SessionLost:  # no item was held, so retry in a new session
+                if self._handle.client.closed:
+                    raise
+            else:
+                return True
+
+    def _new_claim(self, timeout: Timeout) -> Claim[T]:
+        return Claim(self._handle.client, self._sources, timeout, self._on_lost)
+
+    async def _claim(self, request: Claim[T]) -> None:
+        """Fill the buffer. `request` records an error response, and without prefetching, takes the item."""
+        if self._count == 1:
+            await request._acquire_item()
+            self._buffer.append(request)
+            if self._defers_acks:
+                state = request._holdings
+                request._acks, self._core = self._acks, state.hold.core
+                self._core.release_on_close(state.hold, state.operation_on_close)
+            return
+        claims = await claim_many(
+            request, self._sources, self._count, request._timeout, self._on_lost, self._backlog
+        )
+        for claim in claims:
+            claim._acks, claim._holdings.is_hidden = self._acks, True
+        self._buffer.extend(claims)
+        self._core, self._yielded_at = claims[0]._holdings.hold.core, self._now()
+        if len(self._inspected) < len(self._sources):
+            await self._warn_of_single_delivery(claims[1:])
+
+    async def _warn_of_single_delivery(self, claims: Sequence[Claim[T]]) -> None:
+        """With a higher limit, the cluster delivers an item alone before a crash can discard it."""
+        for claim in claims:
+            if claim._key not in self._inspected:
+                self._inspected.add(claim._key)
+                declared = getattr(claim._sources[0].options.encoded, "deliveries_max", None)
+                if (await self._backlog.read_options(claim._holdings)).get("deliveries_max", declared) == 1:
+                    logger.warning(
+                        "prefetch_can_discard_items object=%s text=%r",
+                        claim._what,
+                        "with deliveries_max=1, a crash drops or dead-letters the prefetched items "
+                        "unprocessed; use deliveries_max=2 or more, or omit prefetch",
+                    )
