@@ -99,6 +99,11 @@ class Call:
         """Whether the call got a negative response, which is an observation of the state."""
         return self.type == "fail" and (self.error or "").startswith(REFUSED)
 
+    @property
+    def was_not_ready(self) -> bool:
+        """Whether the call timed out with an error that reports its object's state, unlike `NoAnswer`."""
+        return self.type == "fail" and (self.error or "").startswith("CallTimeout:")
+
     def to_operation(self, operation_input: Any, output: Any = None) -> Operation:
         """Convert the call to an operation for the linearizability checker.
 

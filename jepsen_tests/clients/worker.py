@@ -17,6 +17,7 @@ from jepsen_tests.settings import Settings
 from raftcoord.protocol.errors import NotApplied, RaftcoordError, Rejected
 
 CALLS_PER_OBJECT: Final = 300  # the linearizability check cannot decide longer histories
+SHORT_TIMEOUTS_S: Final = (0.001, 0.01, 0.1)
 # Set by a client that resends the current call after an attempt that may have taken effect.
 IS_RETRIED: Final = ContextVar("is_retried", default=False)
 
@@ -78,6 +79,10 @@ class Worker:
         """Return a value that is unique within the run."""
         self._values += 1
         return (self._process % THREADS_MAX) * 1_000_000 + self._values
+
+    def timeout_s(self, usual_s: float) -> float:
+        """Return the timeout for a wait. Some are shorter than a round trip or a failover."""
+        return self.rng.choice(SHORT_TIMEOUTS_S) if self.rng.random() < 0.3 else usual_s
 
     def key(self, prefix: str, share: float = 1.0) -> str:
         """Return the name of the object that this worker's group currently uses.

@@ -1,4 +1,7 @@
-"""Barrier workload: no client passes a barrier alone, and latches and events are linearizable."""
+"""Barrier workload: no client passes a barrier alone, and latches and events are linearizable.
+
+It also runs the probes of `ready.py`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,8 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, group_by_key, run_check
+from jepsen_tests.workloads import ready
+from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key, run_check
 from raftcoord.simulator.kinds import barrier as checks
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
@@ -30,7 +34,9 @@ class Barrier:
         choice = worker.rng.random()
         if choice < 0.2:
             await _use_barrier(worker)
-        elif choice < 0.6:
+        elif choice < 0.4:
+            await ready.probe(worker)
+        elif choice < 0.7:
             await _use_latch(worker)
         else:
             await _use_event(worker)
@@ -52,14 +58,17 @@ class Barrier:
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         barrier_records = [call.to_record(None, call.result) for call in calls if call.f == "barrier_wait"]
         yield from run_check(calls, checks.check_barriers, barrier_records)
+        yield from ready.check_probes(calls)
+        definite = ready.definite_refusals(calls)
         for key, key_calls in group_by_key(calls, _LATCH).items():
+            yield from _check_open_latch(key_calls, definite)
             kept = [call for call in key_calls if call.type != "fail"]
             operations = [_latch_operation(call) for call in kept]
             yield LinearizabilityCheck(
                 what=key, model=models.LatchModel(COUNT), operations=operations, calls=kept
             )
         for key, key_calls in group_by_key(calls, _EVENT).items():
-            kept = [call for call in key_calls if call.type != "fail"]
+            kept = [call for call in key_calls if call.type != "fail" or id(call) in definite]
             operations = [_event_operation(call) for call in kept]
             yield LinearizabilityCheck(what=key, model=models.EventModel(), operations=operations, calls=kept)
 
@@ -67,7 +76,7 @@ class Barrier:
 async def _use_barrier(worker: Worker) -> None:
     barrier = await worker.objects.make_handle("Barrier", PARTIES, BARRIER)
     left = await worker.call(
-        "barrier_wait", BARRIER, None, worker.objects.invoke(barrier.wait, timeout=WAIT_S)
+        "barrier_wait", BARRIER, None, worker.objects.invoke(barrier.wait, timeout=worker.timeout_s(WAIT_S))
     )
     if not left.is_ok:  # the barrier is now broken for all parties
         await worker.call("reset_barrier", BARRIER, None, worker.objects.invoke(barrier.reset))
@@ -104,9 +113,18 @@ async def _use_event(worker: Worker) -> None:
     await worker.call(f, key, None, work)
 
 
-async def _wait(worker: Worker, method: Callable[..., Any], timeout_s: float = WAIT_S) -> None:
-    if not await worker.objects.invoke(method, timeout=timeout_s):
+async def _wait(worker: Worker, method: Callable[..., Any], timeout_s: float | None = None) -> None:
+    if not await worker.objects.invoke(method, timeout=timeout_s or worker.timeout_s(WAIT_S)):
         raise Refused("the wait timed out")
+
+
+def _check_open_latch(calls: Sequence[Call], definite: set[int]) -> Iterable[Problem]:
+    """Yield a problem for each definite refusal that began after a client had seen the latch open."""
+    seen_open = (call.returned_at or 0 for call in calls if call.type == "ok" and not call.result)
+    open_at = min(seen_open, default=float("inf"))
+    for call in calls:
+        if id(call) in definite and call.called_at > open_at:
+            yield Problem(what="negative results", text=f"{call} timed out on an open latch", calls=[call])
 
 
 def _latch_operation(call: Call) -> Operation:
@@ -120,7 +138,7 @@ def _event_operation(call: Call) -> Operation:
         return call.to_operation(models.SetEvent(), call.result)
     if call.f == "clear_event":
         return call.to_operation(models.ClearEvent(), call.result)
-    return call.to_operation(models.IsSet(), call.f == "event_wait" or call.result)
+    return call.to_operation(models.IsSet(), not call.is_refused if call.f == "event_wait" else call.result)
 
 
 WORKLOAD: Final = Barrier()

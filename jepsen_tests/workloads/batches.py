@@ -86,7 +86,7 @@ async def _claim(worker: Worker, key: str) -> None:
 
     async def take() -> list[Delivery]:
         nonlocal batch
-        batch = await objects.invoke(group.claim_many, count, timeout=WAIT_S)
+        batch = await objects.invoke(group.claim_many, count, timeout=worker.timeout_s(WAIT_S))
         return [await _describe(worker, claim) for claim in batch]
 
     claimed = await worker.call(CLAIM, key, [names, count], take())

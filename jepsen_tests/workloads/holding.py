@@ -5,6 +5,8 @@ The checks rely on these facts about sessions:
      machine rejects both for ended sessions.
   2. A grant is held until its holder requests the release or its session ends.
   3. A client that is told that it lost a grant considers the session ended, and never uses it again.
+
+A wait that times out cannot be judged on a shared lock; see `ready.py`.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ async def acquire(
         waits = worker.rng.random() < 0.8
 
     async def work() -> Any:
-        if not await worker.objects.invoke(method, timeout=WAIT_S if waits else 0):
+        if not await worker.objects.invoke(method, timeout=worker.timeout_s(WAIT_S) if waits else 0):
             raise Refused("the wait timed out" if waits else "it is held")
         fence = await worker.objects.get_attribute(handle, "fence")
         return (

@@ -51,7 +51,7 @@ class Queue:
         elif claims:
             await _claim(worker, queue, key, WORK_S)
         elif choice < 0.95 and hasattr(queue, "get"):  # the HTTP API has no `get`
-            await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=WAIT_S))
+            await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=worker.timeout_s(WAIT_S)))
         else:
             await worker.call("qsize", key, None, worker.objects.invoke(queue.qsize))
 
@@ -62,6 +62,7 @@ class Queue:
             await worker.call(FINAL_DRAIN, key, None, drain(worker, queue))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
+        """An "empty" result cannot be judged on a shared queue; see `ready.py`."""
         expired = _expired(calls)
         yield from control.check_time_limit_coverage(calls)
         for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
@@ -139,7 +140,7 @@ async def _claim(worker: Worker, queue: Any, key: str, work_s: Sequence[float]) 
     claims: list[Any] = []
 
     async def take() -> list[Any]:
-        claim = queue.claim(timeout=WAIT_S)
+        claim = queue.claim(timeout=worker.timeout_s(WAIT_S))
         await worker.objects.invoke(claim.__aenter__ if hasattr(claim, "__aenter__") else claim.__enter__)
         claims.append(claim)
         return [

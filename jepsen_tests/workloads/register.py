@@ -33,7 +33,7 @@ class Register:
             return
         choice = worker.rng.random()
         if choice < 0.45:
-            await _read(worker, key)
+            await _read(worker, key, worker.timeout_s(0) if worker.settings.store == RAFTCOORD else 0)
         elif is_counter:
             counter = await worker.objects.make_handle("Variable", key, needs=("add",))
             await worker.call("add", key, 1, worker.objects.invoke(counter.add, 1))
@@ -64,9 +64,9 @@ def _missing(worker: Worker) -> frozenset[str]:
     return frozenset() if store == RAFTCOORD else STORES[store].missing
 
 
-async def _read(worker: Worker, key: str) -> None:
+async def _read(worker: Worker, key: str, timeout_s: float = 0) -> None:
     variable = await worker.objects.make_handle("Variable", key)
-    outcome = await worker.call("read", key, None, worker.objects.invoke(variable.get, timeout=0))
+    outcome = await worker.call("read", key, None, worker.objects.invoke(variable.get, timeout=timeout_s))
     if outcome.is_ok:
         worker.state[key] = outcome.result
 
@@ -96,7 +96,8 @@ async def _cas(worker: Worker, key: str, expected: Any) -> None:
 
 def _was_unset(call: Call) -> bool:
     """Whether a read failed because the variable was unset. Other failed reads carry no information."""
-    return call.f == "read" and call.type == "fail" and (call.error or "").endswith(" is not set")
+    is_negative = call.was_not_ready or (call.error or "").endswith(" is not set")
+    return call.f == "read" and call.type == "fail" and is_negative
 
 
 def _operation(call: Call) -> Operation:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from jepsen_tests.clients.worker import Worker
-from jepsen_tests.history import Call
+from jepsen_tests.history import THREADS_MAX, Call
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
 from raftcoord.simulator.kinds import topic as checks
 
@@ -47,6 +47,22 @@ class Topic:
                 if call.f != FINAL_READ
             ]
             yield from run_check(key_calls, checks.check_topics, records, known, False)
+            yield from _check_timeouts(key_calls)
+
+
+def _check_timeouts(calls: Sequence[Call]) -> Iterable[Problem]:
+    """Yield a problem if a subscriber was told "no message" although its next message had been published."""
+    publishes = [call for call in calls if call.f == "publish" and call.type == "ok"]
+    last_read: dict[tuple[str, int], int] = {}  # offsets by subscriber
+    for call in sorted(calls, key=lambda call: call.called_at):
+        reader = call.client, call.process % THREADS_MAX
+        if call.f == "read_topic" and call.type == "ok":
+            last_read[reader] = call.result[0]
+        elif call.f == "read_topic" and call.was_not_ready:
+            earlier = (one for one in publishes if (one.returned_at or 0) < call.called_at)
+            if unread := next((one for one in earlier if one.result[-1] > last_read.get(reader, -1)), None):
+                text = f"{call} found no message after {unread}"
+                yield Problem(what="negative results", text=text, calls=[unread, call])
 
 
 async def _publish(worker: Worker, key: str) -> int:
@@ -77,7 +93,7 @@ async def _read(worker: Worker, key: str) -> None:
             )
             worker.state["subscription"] = subscription
         missed = subscription.missed
-        value = await worker.objects.invoke(subscription.get, timeout=WAIT_S)
+        value = await worker.objects.invoke(subscription.get, timeout=worker.timeout_s(WAIT_S))
         return [subscription.offset - 1, subscription.missed - missed, value]
 
     await worker.call("read_topic", key, None, work())

@@ -24,6 +24,7 @@ from raftcoord.protocol.errors import (
     StoreFull,
     UnsupportedVersion,
 )
+from raftcoord.simulator.checks.negative_results import NegativeResults
 from raftcoord.simulator.client_objects import ClientObjects
 from raftcoord.simulator.records import Outcome, Record
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
@@ -55,6 +56,7 @@ class Host(Protocol):
     cancel_on_response: set[asyncio.Future[Any]]  # tasks to cancel as soon as their response arrives
 
     clock: SimClock
+    negative_results: NegativeResults
 
     @property
     def now(self) -> float: ...
@@ -142,7 +144,7 @@ class Caller:
             record.result = await work
             record.outcome = Outcome.OK
         except (CallTimeout, NotConnected) as error:
-            record.outcome = Outcome.FAILED
+            record.outcome, record.was_not_ready = Outcome.FAILED, not isinstance(error, NotConnected)
             self._check_no_early_timeout(step, record, now() - started_at, error)
             if leaps == self.host.clock.jumps:
                 self._check_timeout(step, record, now() - started_at)
@@ -163,6 +165,8 @@ class Caller:
             self._check_session(step, record, error)
         except (RaftcoordError, asyncio.CancelledError):
             record.outcome = Outcome.UNKNOWN
+        if self.host.negative_results.is_unfounded(step, record, started_at):
+            self.fail("negative results", f"{record} says that its object was not ready, but no leader did")
 
     def _check_no_early_timeout(self, step: Step, record: Record, elapsed_s: float, error: Exception) -> None:
         """Check that an unanswered call was retried until its timeout."""

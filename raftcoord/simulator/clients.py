@@ -19,6 +19,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.runtime import Runtime
 from raftcoord.simulator.caller import Caller
+from raftcoord.simulator.checks.negative_results import NegativeResults
 from raftcoord.simulator.checks.oracle import Oracle
 from raftcoord.simulator.client_objects import BelievedGrant, ClientObjects
 from raftcoord.simulator.faults.tokens import token_of
@@ -45,6 +46,8 @@ _WORK: Final = {name: call.work for name, call in CALLS.items()}
 
 class ClientHost:
     """A host whose process executes a `ClientPlan`, and is restarted whenever it is killed."""
+
+    negative_results: NegativeResults  # of the current process
 
     def __init__(
         self,
@@ -158,6 +161,7 @@ class ClientHost:
         watch_dispatcher(core.dispatcher, self._oracle, self._scheduler.check, self._rejected_as_busy)
         _watch_followers(core.follower_reads, self._oracle, self._scheduler.check)
         _watch_callers(core.dispatcher, self.cancel_on_response, self._report_timeout)
+        self.negative_results = NegativeResults(core.dispatcher, self._oracle.waited)
         program = Program(process, client, runtime, self.cancel_on_response)
         self._objects = objects = ClientObjects(client, self._number, program, self.plan.is_synchronous)
         callers = [

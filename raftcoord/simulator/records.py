@@ -44,6 +44,7 @@ class Record:
     outcome: Outcome = Outcome.OPEN
     result: Any = None
     hit_store_full: bool = False  # failed with `StoreFull`
+    was_not_ready: bool = False  # failed with a timeout that reports the state of the object
 
     def __repr__(self) -> str:
         return (

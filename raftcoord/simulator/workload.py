@@ -96,7 +96,7 @@ def _step(rng: random.Random, call: Call, name: str, think_ms: int, size: int) -
     timeout_ms: int | None = None
     cancel_ms: int | None = None
     if call.waits:
-        timeout_ms = rng.choice((0, 20, 100, 300, 1000, 3000))
+        timeout_ms = rng.choice((0, 1, 5, 20, 100, 300, 1000, 3000))
         if call.is_cancellable and rng.random() < 0.05:
             timeout_ms, cancel_ms = None, rng.choice((5, 50, 500, 2000))
     if call.is_cancellable and cancel_ms is None and rng.random() < 0.04:

@@ -127,6 +127,10 @@ INVARIANTS: Final[dict[str, str]] = {
     "linearizable reads": (
         "a read never returns state older than what any client had observed when it was sent"
     ),
+    "negative results": (
+        "a call reports that its object was unset, empty, full or held only if a leader found that during "
+        "the call"
+    ),
     "linearizable": (
         "the client histories of variables, events, queues, and locks without readers are "
         "linearizable. With fair clocks, no TTL expires early"

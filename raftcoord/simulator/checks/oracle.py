@@ -84,6 +84,7 @@ class Oracle:
         self.index = 0  # the last entry applied to the model
         self.acknowledged_index = 0  # the highest index that any client has observed
         self.final_results: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
+        self.waited: set[Key] = set()  # the commands that the log has made wait
         self._on_holders, self._on_expired = on_holders, on_expired
         self._holder_changes: list[str] = []  # grants and session ends in the current entry
         self._nonces: dict[bytes, int] = {}
@@ -196,7 +197,9 @@ class Oracle:
         expected = self.model.apply(session, sequence, command.acked, operation, limit)
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
-        if result[0] != Code.WAITING and session:
+        if result[0] == Code.WAITING:
+            self.waited.add((session, sequence))
+        elif session:
             self._record_result((session, sequence), operation, result)
 
     def _end_revoked_sessions(self) -> list[int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any, Final
 
@@ -470,6 +470,8 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
 
 def _operations(record: Record, fair_clocks: bool) -> Iterator[search.Operation]:
     if record.outcome is Outcome.FAILED:
+        if record.was_not_ready and (record.kind == "get" or (record.kind, record.argument) == ("watch", 0)):
+            yield operation_of(replace(record, outcome=Outcome.OK), models.GetNow(), aio.UNSET)
         return
     if record.kind in _CHANGES:
         yield operation_of(record, _CHANGES[record.kind](record.argument), record.result)
