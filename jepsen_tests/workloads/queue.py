@@ -51,7 +51,9 @@ class Queue:
         elif claims:
             await _claim(worker, queue, key, WORK_S)
         elif choice < 0.95 and hasattr(queue, "get"):  # the HTTP API has no `get`
-            await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=worker.timeout_s(WAIT_S)))
+            await worker.call(
+                "take", key, 1, worker.objects.invoke(queue.get, timeout=worker.timeout_s(WAIT_S))
+            )
         else:
             await worker.call("qsize", key, None, worker.objects.invoke(queue.qsize))
 

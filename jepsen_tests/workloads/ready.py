@@ -1,6 +1,6 @@
 """Short waits on objects that are known to be ready, so that every negative result is false.
 
-On a shared object, most negative results cannot be judged from the history. A timed-out call of another client
+On a shared object, most negative results cannot be judged from the history. Another client's timed-out call
 may briefly hold a lock, a permit or an item, or may break a barrier, and the history does not show that. So
 each probe has an object of its own.
 """
@@ -81,6 +81,9 @@ def definite_refusals(calls: Sequence[Call]) -> set[int]:
     for call in sorted(calls, key=lambda call: call.called_at):
         if call.type == "ok" and call.f in _NEED_LEADER:
             connected_at[call.process] = call.called_at
-        elif call.is_refused and (call.returned_at or 0) - connected_at.get(call.process, -OUTAGE_NS) < OUTAGE_NS:
+        elif (
+            call.is_refused
+            and (call.returned_at or 0) - connected_at.get(call.process, -OUTAGE_NS) < OUTAGE_NS
+        ):
             found.add(id(call))
     return found

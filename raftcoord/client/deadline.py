@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
+from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
 from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.protocol.errors import CallTimeout
+from raftcoord.protocol.errors import CallTimeout, NoAnswer
+
+_FIRST_TIMEOUT_S_MIN: Final = 0.001
 
 
 class Deadline:
@@ -18,6 +22,8 @@ class Deadline:
         what: the subject of the error message.
     """
 
+    _is_used = False
+
     def __init__(self, timeout: Timeout, now: Callable[[], float], what: str) -> None:
         self.timeout_s = timeout_s = parse_timeout(timeout)
         self._now, self._what = now, what
@@ -29,12 +35,29 @@ class Deadline:
     def left_s(self) -> float | None:
         """Return the remaining seconds: None if there is no deadline, and 0 only if the timeout was 0.
 
+        The first call never raises: a timeout before any request would look like a negative result.
+
         Raises:
             CallTimeout: the deadline has passed.
         """
         if self._at is None:
             return self.timeout_s
         left_s = self._at - self._now()
+        if not self._is_used:
+            self._is_used = True
+            return left_s if left_s > 0 else _FIRST_TIMEOUT_S_MIN
         if left_s <= 0:
             raise CallTimeout(f"{self._what}: the call timed out after {self.timeout_s:g} s")
+        return left_s
+
+    def grace_left_s(self) -> float:
+        """Return the timeout for a last, non-blocking request that asks whether a wait's object is ready.
+
+        Raises:
+            NoAnswer: the grace period after the deadline has passed too.
+        """
+        assert self._at is not None
+        left_s = self._at + CANCEL_GRACE_S - self._now()
+        if left_s <= 0:
+            raise NoAnswer(f"{self._what}: the call timed out after {self.timeout_s:g} s without a result")
         return left_s

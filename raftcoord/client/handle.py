@@ -205,7 +205,12 @@ class Handle:
         if timeout is None:
             timeout_s = None
         else:
-            timeout_s = timeout.left_s() if isinstance(timeout, Deadline) else self._seconds(timeout)
+            try:
+                timeout_s = timeout.left_s() if isinstance(timeout, Deadline) else self._seconds(timeout)
+            except CallTimeout:  # earlier requests have used up the time, but the object may be ready
+                if not (operation.waits and isinstance(timeout, Deadline)):
+                    raise
+                operation, timeout_s = without_waiting(operation), timeout.grace_left_s()
             if timeout_s == 0:
                 operation, timeout_s = without_waiting(operation), None
         code, payload = await self._client.request(operation, timeout_s)

@@ -35,6 +35,7 @@ from raftcoord.protocol.errors import (
     CallTimeout,
     ClientClosed,
     Code,
+    NoAnswer,
     OutcomeUnknown,
     RaftcoordError,
     SessionLost,
@@ -46,6 +47,10 @@ logger = get_logger(__name__)
 
 SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # effectively until the session ends, so that the outcome is known
 _NOT_GRANTED: Final = frozenset({Code.HELD, Code.CANCELLED})
+
+
+class UnansweredWait(NoAnswer):
+    """A wait for a grant timed out in an outage. `acquires` turns this into False."""
 
 
 class LeaseHandle(Handle):
@@ -100,8 +105,8 @@ class LeaseHandle(Handle):
     ) -> ResultT | None:
         """Request a grant. Return the result, or None if the grant is unavailable or the wait timed out.
 
-        A wait that times out during an outage also returns None, so that applications keep running. `Core`
-        logs the cause.
+        A wait that times out during an outage raises `UnansweredWait`, so `acquire` returns False and
+        applications keep running. `Core` logs the cause.
 
         The caller must record a grant with `_remember` before its next `await` (invariant 1).
         """
@@ -111,10 +116,12 @@ class LeaseHandle(Handle):
             operation, timeout_s = without_waiting(operation), None
         try:
             code, payload = await self._client.request(operation, timeout_s)
-        except CallTimeout:
-            if operation.waits:
-                return None
-            raise
+        except CallTimeout as error:
+            if not operation.waits:
+                raise
+            if isinstance(error, NoAnswer):
+                raise UnansweredWait(*error.args) from None
+            return None
         if code in _NOT_GRANTED:
             return None
         if code:
@@ -236,12 +243,15 @@ class Acquired(int):
     """
 
     _handle: LeaseHandle
+    _outage = ""  # why no leader responded, if that is the cause of False
 
     @classmethod
-    def by(cls, handle: LeaseHandle, granted: bool) -> bool:
+    def by(cls, handle: LeaseHandle, granted: bool, outage: str = "") -> bool:
         """Wrap the outcome of an acquisition. It is typed as bool, since that is how callers use it."""
         acquired = cls(granted)
         acquired._handle = handle
+        if not granted:
+            acquired._outage = granted._outage if isinstance(granted, Acquired) else outage
         return acquired  # type: ignore[return-value]
 
     def __repr__(self) -> str:
@@ -251,7 +261,7 @@ class Acquired(int):
 
     def check(self) -> None:
         """Raise CallTimeout if the acquisition failed, so that the block is not entered."""
-        if not self:
+        if not answered(self):
             raise CallTimeout(f"{self._handle._what} was not acquired in time")
 
     async def __aenter__(self) -> LeaseHandle:
@@ -277,6 +287,15 @@ class Acquired(int):
         """Do nothing: `__enter__` always raises."""
 
 
+def answered(acquired: int) -> bool:
+    """Return the result of `acquire`, but raise `NoAnswer` if it is False only because of an outage."""
+    if acquired:
+        return True
+    if isinstance(acquired, Acquired) and acquired._outage:
+        raise NoAnswer(acquired._outage)
+    return False
+
+
 def acquires(
     method: Callable[Concatenate[_H, _P], Coroutine[Any, Any, bool]],
 ) -> Callable[Concatenate[_H, _P], Coroutine[Any, Any, bool]]:
@@ -285,13 +304,18 @@ def acquires(
     @owned_by_caller
     @functools.wraps(method)
     async def acquire(self: _H, /, *args: _P.args, **kwargs: _P.kwargs) -> bool:
-        return Acquired.by(self, await method(self, *args, **kwargs))
+        try:
+            return Acquired.by(self, await method(self, *args, **kwargs))
+        except UnansweredWait as error:
+            return Acquired.by(self, False, str(error))
 
     @owned_by_caller
     @functools.wraps(method)
     async def acquire_fenced(self: _H, fence: Fence, /, *args: _P.args, **kwargs: _P.kwargs) -> bool:
         try:
             return Acquired.by(self, await method(self, *args, **kwargs))
+        except UnansweredWait as error:
+            return Acquired.by(self, False, str(error))
         finally:
             fence.pending_for = None
 
@@ -368,7 +392,7 @@ class AcquirableHandle(LeaseHandle):
         raise NotImplementedError
 
     async def _enter(self, timeout: Timeout) -> None:
-        if not await self.acquire(timeout=timeout):
+        if not answered(await self.acquire(timeout=timeout)):
             raise self._timeout_error("was not acquired", timeout)
 
     async def _enter_held(self, timeout: Timeout) -> Hold:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import click
 
-from raftcoord import Event
+from raftcoord import CallTimeout, Event, NoAnswer, aio
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.options import Duration, address_option, connected_client
 from raftcoord.cli.output import echo
+from raftcoord.objects.event.handle import wait_or_raise
 
 
 @click.group(no_args_is_help=False)
@@ -40,8 +41,13 @@ def clear(name: str) -> None:
 def wait(name: str, timeout: float | None) -> None:
     """Wait until an event is set. Exits with 1 on timeout."""
     with connected_client() as client:
-        if not Event(name, client=client).wait(timeout):
-            raise CommandError(f"event {name!r} was not set within {timeout:g} s")
+        try:
+            client.run(wait_or_raise(aio.Event(name, client=client.aio), timeout))
+        except NoAnswer as error:
+            code = Exit.NO if timeout else Exit.UNREACHABLE
+            raise CommandError(f"cannot tell whether event {name!r} is set: {error}", code) from None
+        except CallTimeout:
+            raise CommandError(f"event {name!r} was not set within {timeout:g} s") from None
 
 
 @event.command("status", epilog="\b\nExample:\n  raftcoord event status ready")

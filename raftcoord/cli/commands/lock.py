@@ -21,6 +21,7 @@ from raftcoord.cli.guarded_command import (
 )
 from raftcoord.cli.options import address_option, connected_client
 from raftcoord.cli.output import echo
+from raftcoord.client.lease_handle import answered
 from raftcoord.console.rows import client_row
 from raftcoord.console.texts import json_text
 
@@ -58,7 +59,7 @@ def lock(name: str, command: tuple[str, ...], status: bool, **options: Unpack[Ho
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
         handle = Lock(name, client=client, on_lost=on_lost)
-        return make_grant(handle, NAME=name) if handle.acquire(timeout=timeout) else None
+        return make_grant(handle, NAME=name) if answered(handle.acquire(timeout=timeout)) else None
 
     if not status:
         return run_while_held(acquire, command, what=f"lock {name!r}", env_prefix="RAFTCOORD_LOCK", **options)
@@ -99,7 +100,7 @@ def multilock(
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
         handle = MultiLock(names, client=client, on_lost=on_lost)
-        if not handle.acquire(timeout=timeout, num_locks=num_locks):
+        if not answered(handle.acquire(timeout=timeout, num_locks=num_locks)):
             return None
         return make_grant(handle, NAMES=json.dumps(handle.names_held, ensure_ascii=False))
 
@@ -157,7 +158,7 @@ def _run_while_locked(name: str, shared: bool, command: tuple[str, ...], options
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
         handle = RWLock(name, client=client, on_lost=on_lost)
         acquire = handle.acquire_read if shared else handle.acquire_write
-        return make_grant(handle, NAME=name) if acquire(timeout=timeout) else None
+        return make_grant(handle, NAME=name) if answered(acquire(timeout=timeout)) else None
 
     return run_while_held(acquire, command, what=f"rwlock {name!r}", env_prefix="RAFTCOORD_RWLOCK", **options)
 
@@ -201,7 +202,7 @@ def run(name: str, command: tuple[str, ...], max_leases: int, **options: Unpack[
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
         handle = Semaphore(max_leases, name, client=client, on_lost=on_lost)
-        return make_grant(handle, NAME=name) if handle.acquire(timeout=timeout) else None
+        return make_grant(handle, NAME=name) if answered(handle.acquire(timeout=timeout)) else None
 
     what = f"semaphore {name!r}"
     return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_SEMAPHORE", **options)

@@ -88,6 +88,7 @@ class Call(Struct, eq=False):
         piggybacked: the confirmations that this request carries, by sequence number.
         request_bytes: the size of the request when it was last sent.
         result_bytes: for a completed wait, the size of the values in its response.
+        is_overdue: the timeout has passed, and the call is in its grace period.
     """
 
     operation: Operation[Any]
@@ -104,6 +105,7 @@ class Call(Struct, eq=False):
     request_bytes: int = 0
     result_bytes: int = 0
     deadline: float = 0.0
+    is_overdue: bool = False
     timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
@@ -130,6 +132,16 @@ class Call(Struct, eq=False):
     def is_awaited(self) -> bool:
         """Whether the caller is still waiting for the result."""
         return self.future is not None and not self.future.done()
+
+    @property
+    def needs_resend(self) -> bool:
+        """Whether to send the call again after a rejection or on a new connection.
+
+        An overdue wait that may never have arrived goes ahead of its CANCEL, to learn if its object is ready.
+        """
+        if self.state is CANCELLED:
+            return self.is_overdue and self.is_awaited and self.registered is not Registered.YES
+        return self.state is SENT
 
     def timeout_error(self, reason: Callable[..., str], unsent_error: type[NotConnected]) -> RaftcoordError:
         """Return the exception for a call that timed out without a response.

@@ -20,6 +20,8 @@ Invariants:
      b:`, it must not acquire `b` and continue without `a`.
   9. A new call is not sent in an expired session that holds nothing. An event loop that only runs now and
      then starts its next call before the expiry timer fires.
+ 10. A caller gets CANCELLED, which means "not ready in time", only after `WAITING`. A CANCEL that overtakes
+     its target says nothing about the object. The exception is a barrier, which its CANCEL really breaks.
 """
 
 from __future__ import annotations
@@ -34,7 +36,6 @@ from raftcoord.client.call_owner import Owner, current_owner, parent_owner
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.call import (
-    CANCELLED,
     GRANTED,
     RETURN,
     SENT,
@@ -72,6 +73,7 @@ CANCEL_GRACE_S: Final = 1.0
 _OK: Final = int(Code.OK)
 _TOO_LARGE: Final = int(Code.TOO_LARGE)
 _WAITING: Final = int(Code.WAITING)
+_CANCELLED: Final = int(Code.CANCELLED)
 _BUSY: Final = int(Code.BUSY)
 _READ_AGAIN: Final = int(Code.READ_AGAIN)
 _LIMIT: Final = int(Code.LIMIT)
@@ -120,6 +122,7 @@ class Dispatcher:
         self._had_session = False
         self.connect_error: type[NotConnected] = NotConnected  # for calls that time out before any session
         self._detached_at = float("-inf")
+        self.is_first_discovery = True  # until it ends, the lack of a connection is not an outage
         self.sessions_ended = 0
         # For each owner, the value of `sessions_ended` when it last lost a hold.
         self._last_loss_by_owner: WeakKeyDictionary[Owner, int] = WeakKeyDictionary()
@@ -175,9 +178,9 @@ class Dispatcher:
             ClientClosed, Overloaded, LimitReached: the call was not sent.
         """
         deadline = None if timeout_s is None else self._loop.time() + timeout_s
-        ended, is_late = self.sessions_ended, False
+        ended, attempt = self.sessions_ended, operation
         while True:
-            call = self._start(operation, timeout_s, session, is_late)
+            call = self._start(attempt, timeout_s, session)
             assert call.future is not None
             try:
                 code, payload = await call.future
@@ -192,21 +195,18 @@ class Dispatcher:
                 await asyncio.sleep(0)  # a session that has just expired ends in the next loop iteration
                 if not self.should_retry(operation, ended):
                     raise
-                call.registered = Registered.NO  # the registration ended with the session
                 if deadline is None and not call.wait:
                     deadline = self._loop.time() + call.deadline - self._now()
-                grace_s = 0.0
             else:
                 if code == _STORE_FULL and (handler := store_full_handler.get()) is not None:
                     return await self._on_store_full(handler, operation, payload, timeout_s, session)
                 if code != _READ_AGAIN:
                     return code, payload
-                grace_s = CANCEL_GRACE_S  # the wait ended in time, so the read gets a CANCEL's grace period
-            if deadline is not None:
-                left_s = deadline - self._loop.time()
-                if left_s <= -grace_s:
+            if deadline is not None and (timeout_s := deadline - self._loop.time()) <= 0:
+                attempt, timeout_s = without_waiting(operation), deadline + CANCEL_GRACE_S - self._loop.time()
+                if timeout_s <= 0 or not operation.waits:
+                    call.registered = Registered.NO  # that registration has ended
                     raise call.timeout_error(self._timeout_reason, NoAnswer)
-                timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
     async def request_noting_resend(self, operation: Operation[Any]) -> tuple[int, Any, bool]:
         """Like `request` with the default timeout, for a write that neither waits nor grants.
@@ -214,7 +214,7 @@ class Dispatcher:
         Also returns whether a replica may have executed an earlier copy, whose response was lost.
         """
         assert not any((operation.is_read, operation.waits, operation.grants))
-        call = self._start(operation, None, None, False)
+        call = self._start(operation, None, None)
         assert call.future is not None
         try:
             code, payload = await call.future
@@ -264,7 +264,7 @@ class Dispatcher:
         return is_wait and not self._has_lost_since(ended)
 
     def _start(
-        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None, is_late: bool
+        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None
     ) -> Call:
         wait = operation.waits
         current = self.send_queue.session
@@ -284,7 +284,7 @@ class Dispatcher:
         call = Call(operation, wait, self._loop.create_future(), session)
         self.send_queue.add(call)
         if timeout_s is not None:
-            call.timer = self._loop.call_later(timeout_s, self._expire, call, is_late)
+            call.timer = self._loop.call_later(timeout_s, self._expire, call)
         elif not (wait and self._had_session):
             call.deadline = now + self._timeout_s
             if self._sweep_timer is None:
@@ -384,7 +384,9 @@ class Dispatcher:
             self._state.assign_next(call)  # retry the release, or the grant would stay held
         if code == _WAITING:
             self._state.register(call)
-            if call.operation.hint and call.timer is None:
+            if call.is_overdue and call.state is SENT:
+                self._end_overdue_wait(call)
+            elif call.operation.hint and call.timer is None:
                 call.timer = self._loop.call_later(HINT_AFTER_S, self._log_wait_hint, call)
         else:
             self.send_queue.retry_later(call)
@@ -404,7 +406,7 @@ class Dispatcher:
         if isinstance(call.operation, Return):
             self._state.acknowledge(target)
         elif target.state in UNANSWERED:
-            target_code, target_payload = int(Code.CANCELLED), None
+            target_code, target_payload = _CANCELLED, None
             if code == _OK and isinstance(payload, list) and len(payload) == 2:
                 target_code, target_payload = payload
             self._deliver(target, target_code, target_payload)
@@ -413,6 +415,10 @@ class Dispatcher:
         """Deliver the final response to the caller. If the caller is gone, undo any grant (invariant 3)."""
         if call.timer is not None:
             call.stop_timer()
+            is_unfounded = code == _CANCELLED and call.is_overdue and call.registered is not Registered.YES
+            # Invariant 10. A second `Arrive` could break the barrier's next round.
+            if is_unfounded and call.operation.abandon(0) is None:
+                code = _READ_AGAIN  # the call had no effect, so `request` can send it again
         future = call.future
         awaited = future is not None and not future.done()
         if call.operation.grants and (code == _OK or (code == _TOO_LARGE and call.operation.lends)):
@@ -500,33 +506,50 @@ class Dispatcher:
                 self._sweep_timer = self._loop.call_later(call.deadline - now, self._sweep_deadlines)
                 return
             if not (call.wait and self._had_session):  # once a session was open, a wait has no timeout
-                self._expire(call)
+                self._give_up(call)
 
-    def _expire(self, call: Call, is_late: bool = False) -> None:
+    def _expire(self, call: Call) -> None:
         """Handle a timeout. A wait first gets a grace period to learn its outcome, if need be from a new
         leader.
 
         This keeps a call with a short timeout from failing just because of a failover.
-
-        Args:
-            is_late: the call is already in its grace period, and gets no second one.
         """
         call.timer = None
         if not call.is_awaited:
             return
-        disconnected_s = 0.0 if self.connection is not None else self._loop.time() - self._detached_at
-        if not call.wait or call.state is CANCELLED or is_late or disconnected_s >= CANCEL_GRACE_S:
+        grace_s = CANCEL_GRACE_S
+        if self.connection is None and not self.is_first_discovery:
+            grace_s -= self._loop.time() - self._detached_at
+        if not call.wait or grace_s <= 0:
             self._give_up(call)
             return
-        if call.sequence:
-            self._cancel(call)
-        else:
+        call.is_overdue = True
+        if not call.sequence:
             call.operation, call.wait = without_waiting(call.operation), False
-        call.timer = self._loop.call_later(CANCEL_GRACE_S - disconnected_s, self._expire, call)
+        elif call.registered is Registered.YES or not self._may_be_overtaken(call):
+            self._cancel(call)  # without waiting for `WAITING`: a slow link has time for only one round trip
+        call.timer = self._loop.call_later(grace_s, self._give_up, call)
+
+    def _may_be_overtaken(self, call: Call) -> bool:
+        """Whether a CANCEL could reach the log first. If so, it waits for `WAITING` (invariant 10).
+
+        The leader logs a connection's writes in order, but a read only after a read barrier.
+        """
+        return call.operation.is_read or bool(call.rejections or self.send_queue.retries)
+
+    def _end_overdue_wait(self, call: Call) -> None:
+        """Cancel a wait that was registered after its timeout."""
+        self._cancel(call)
+        if call.operation.is_read and call.is_awaited:  # a put or a grant may still win against its CANCEL
+            assert call.future is not None
+            call.stop_timer()
+            call.future.set_result((_CANCELLED, None))
 
     def _give_up(self, call: Call) -> None:
         """Fail a call with a timeout error. A late grant is undone in the background."""
         assert call.future is not None
+        if call.future.done():
+            return
         error = call.timeout_error(
             self._timeout_reason, NoAnswer if self._had_session else self.connect_error
         )

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.session.call import SENT, Call
+from raftcoord.client.session.call import Call
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import BadRequest, Code, Overloaded, RaftcoordError, ValueTooLarge
 from raftcoord.protocol.frames import encode_frame
@@ -131,7 +131,7 @@ class SendQueue:
         while connection is not None and connection.writable:
             if self.retries:
                 call = self.retries.popleft()
-                if call.state is not SENT or not state.is_open(call):
+                if not call.needs_resend or not state.is_open(call):
                     continue  # it has completed or timed out meanwhile
             elif self.unsent and len(state.blocking) < IN_FLIGHT_MAX:
                 call, _ = self.unsent.popitem(last=False)

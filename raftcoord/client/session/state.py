@@ -30,7 +30,6 @@ from raftcoord.client.session.call import (
     NEXT_STATE,
     NO_CONFIRMATIONS,
     SEND,
-    SENT,
     UNANSWERED,
     Call,
     Registered,
@@ -226,7 +225,7 @@ class SessionState:
 
     def calls_to_resend(self) -> list[Call]:
         """Return the calls to resend on a new connection, in sequence order."""
-        return [call for call in self.open_calls() if call.state is SENT]
+        return [call for call in self.open_calls() if call.needs_resend]
 
     def open_calls(self) -> list[Call]:
         """Return all unacknowledged calls, in sequence order."""

@@ -74,3 +74,8 @@ class Event(Handle):
     async def is_set(self, timeout: Timeout = None) -> bool:
         """Return whether the event is set."""
         return await self._call(IsSet(self._key), timeout)
+
+
+async def wait_or_raise(event: Event, timeout: Timeout) -> None:
+    """Like `Event.wait`, but raise `CallTimeout` if the event stays clear, and `NoAnswer` in an outage."""
+    await event._call(Wait(event._key), timeout)

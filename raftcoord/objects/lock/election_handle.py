@@ -13,7 +13,7 @@ from raftcoord.client.call_owner import current_owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import reject_misplaced_client
 from raftcoord.client.holdings import Hold
-from raftcoord.client.lease_handle import acquires
+from raftcoord.client.lease_handle import UnansweredWait, acquires
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
@@ -75,6 +75,7 @@ class Election(Lock):
         """
         check_blocking(blocking, timeout)
         deadline = self._deadline(timeout)
+        timeout = deadline.left_s() if blocking else timeout
         request: Operation[Grant] = Acquire([self._key])
         if not blocking or deadline.timeout_s == 0:
             request = without_waiting(request)
@@ -95,8 +96,8 @@ class Election(Lock):
                     raise
             try:
                 timeout = deadline.left_s()
-            except CallTimeout:
-                return False
+            except CallTimeout as error:
+                raise UnansweredWait(f"{error}, because its session ended") from None
         self._holdings.add(hold)
         undo_unless_accepted(lambda: self._holdings.forget(hold))
         self._holdings.forget_lost_before(hold)

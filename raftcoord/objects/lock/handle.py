@@ -12,7 +12,7 @@ from raftcoord.client.client_info import ClientInfo, client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import checked_count, reject_misplaced_client
 from raftcoord.client.holdings import Hold
-from raftcoord.client.lease_handle import AcquirableHandle, Block, Guard, LeaseHandle, acquires
+from raftcoord.client.lease_handle import AcquirableHandle, Block, Guard, LeaseHandle, acquires, answered
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
@@ -172,8 +172,8 @@ class RLock(Lock):
         check_blocking(blocking, timeout)  # validate at nested levels too, although they never wait
         hold = self._holdings.newest_of(current_owner())
         if hold is None or hold.core.is_inherited:
-            if not await super().acquire(blocking, timeout):
-                return False
+            if not (acquired := await super().acquire(blocking, timeout)):
+                return acquired
             hold = self._own_hold()
             self._depth_by_hold = {
                 held: depth for held, depth in self._depth_by_hold.items() if held in self._holdings
@@ -442,7 +442,7 @@ class RWLock(LeaseHandle):
 
     async def _enter(self, shared: bool, timeout: Timeout) -> Hold:
         acquire = self.acquire_read if shared else self.acquire_write
-        if not await acquire(timeout=timeout):
+        if not answered(await acquire(timeout=timeout)):
             raise self._timeout_error("was not acquired", timeout)
         hold = self._holdings.newest()
         assert hold is not None

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from types import UnionType
@@ -366,10 +367,10 @@ class Sub(TypedHandle[T]):
         if not (self._read_from_followers and offset) or deadline.timeout_s == 0:
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if not self._is_offset_validated:
-            return await self._validate_offset(offset, deadline.left_s())
+            return await self._poll_leader(offset, deadline.left_s())
         return await self._read_from_follower(offset, deadline)
 
-    async def _validate_offset(self, offset: int, timeout_s: float | None) -> Any:
+    async def _poll_leader(self, offset: int, timeout_s: float | None) -> Any:
         """Like `_read`, but without blocking and on the leader, which checks that the offset is valid
         here.
         """
@@ -391,8 +392,12 @@ class Sub(TypedHandle[T]):
         if read is None or read.offset != offset:
             response = await self._client.subscribe(Read(self._key, offset, self._prefetch))
             read = self._follower_read.value = _FollowerRead(offset, response)
-        await asyncio.wait({read.response}, timeout=deadline.left_s())
+        with contextlib.suppress(CallTimeout):
+            await asyncio.wait({read.response}, timeout=deadline.left_s())
         if not read.response.done():
+            # The follower may be stalled or lagging, so only the leader can say that there is no message.
+            if (result := await self._poll_leader(offset, deadline.grace_left_s())) is not None:
+                return result
             raise self._timeout_error(_NO_NEW_MESSAGE, deadline)
         if self._follower_read.value is read:
             self._follower_read.value = None

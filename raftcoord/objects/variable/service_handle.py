@@ -29,7 +29,7 @@ from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.variable.handle import Variable
-from raftcoord.protocol.errors import Indeterminate, RaftcoordError
+from raftcoord.protocol.errors import CallTimeout, Indeterminate, NoAnswer, RaftcoordError
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
@@ -151,9 +151,14 @@ class Service(Handle):
             CallTimeout: no instance was registered in time.
         """
         deadline = self._deadline(timeout)
-        while not (cache := await self._refresh_or_cached(deadline)).addresses:
+        try:
+            cache = await self._refresh_or_cached(deadline)
+        except CallTimeout as error:  # even between two pages, this does not mean that there is no instance
+            raise NoAnswer(*error.args) from None
+        while not cache.addresses:
             if deadline.timeout_s == 0 or not await self._wait_for_change(cache, deadline):
                 raise self._timeout_error("had no registered instance", deadline)
+            cache = await self._refresh_or_cached(deadline)
         addresses = list(cache.addresses.values())
         return addresses[int(self._client.rng.random() * len(addresses))]
 

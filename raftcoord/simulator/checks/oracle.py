@@ -153,6 +153,8 @@ class Oracle:
         self, command: Command[Operation[Any]], result: tuple[int, Any], ended: list[int]
     ) -> None:
         session, sequence, operation = command.session, command.sequence, command.operation
+        if result[0] == Code.WAITING:
+            self.waited.add((session, sequence))
         if isinstance(operation, OpenSession | OpenTokenSession):
             self.model.effects = []
             self._open_session(operation, result)
@@ -197,9 +199,7 @@ class Oracle:
         expected = self.model.apply(session, sequence, command.acked, operation, limit)
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
-        if result[0] == Code.WAITING:
-            self.waited.add((session, sequence))
-        elif session:
+        if result[0] != Code.WAITING and session:
             self._record_result((session, sequence), operation, result)
 
     def _end_revoked_sessions(self) -> list[int]:

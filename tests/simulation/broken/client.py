@@ -245,3 +245,18 @@ def rejected_release_not_retried() -> Iterator[None]:
 
     with patched(Dispatcher, _handle_interim_response=broken):
         yield
+
+
+@variant
+def cancel_overtakes_its_wait() -> Iterator[None]:
+    """As in 0.6.0, a timeout cancels a wait that no leader has seen, and reports "not ready"."""
+    expire = Dispatcher._expire
+
+    def broken(self: Any, call: Any) -> None:
+        expire(self, call)
+        if call.is_overdue and call.state is calls.SENT:
+            self._cancel(call)
+        call.is_overdue = False
+
+    with patched(Dispatcher, _expire=broken):
+        yield

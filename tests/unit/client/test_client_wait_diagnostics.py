@@ -206,9 +206,7 @@ async def test_acquire_timing_out_during_failover_waits_for_definite_result(
     if not sent:
         acquiring = asyncio.ensure_future(aio.Lock("l", client).acquire(timeout="50ms"))
     await let_pass(0.3)
-    peer.answers = lambda request: answer(
-        request, Code.OK if sent else Code.HELD, [int(Code.CANCELLED), None]
-    )
+    peer.answers = lambda request: answer(request, Code.HELD)
     peer.hello = lambda number, options: welcome()
     assert not await acquiring
 
