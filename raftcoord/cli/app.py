@@ -6,15 +6,16 @@ import logging
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from raftcoord.cli import resume_gc
-from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
-from raftcoord.cli.options import AliasedGroup, token_file_option
+from raftcoord.cli.exits import EXPECTED_ERRORS, CommandError, report_error
+from raftcoord.cli.options import AliasedGroup, given_commands, token_file_option
 from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
+from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.version import __version__
 
 EPILOG = """\b
@@ -98,6 +99,12 @@ class _Commands(Mapping[str, click.Command]):
 
 class _SectionedGroup(AliasedGroup):
     """The root command, whose help lists the subcommands by section."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except (CommandError, RaftcoordError) as error:  # their suggested commands need the context's options
+            return report_error(error, given_commands())
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         name_width = max(map(len, _MODULES))  # align the summaries across sections

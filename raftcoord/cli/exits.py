@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from enum import IntEnum
 from types import FrameType
 from typing import Final, NoReturn
@@ -20,8 +21,9 @@ from typing import Final, NoReturn
 import click
 
 from raftcoord.cli.output import echo, is_closed_input_error, redirect_to_devnull
+from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.local.errors import LocalClusterError
-from raftcoord.protocol.errors import LockLost, NotConnected, RaftcoordError
+from raftcoord.protocol.errors import AccessDenied, LockLost, NotConnected, RaftcoordError
 from raftcoord.protocol.sanitize import sanitize_error
 
 
@@ -76,7 +78,7 @@ def interrupt(signum: int, frame: FrameType | None) -> NoReturn:
     raise KeyboardInterrupt
 
 
-def report_error(error: BaseException) -> Exit:
+def report_error(error: BaseException, commands: CommandFormatter = DEFAULT_FORMATTER) -> Exit:
     """Print one of `EXPECTED_ERRORS` to stderr and return its exit code."""
     notes = getattr(error, "__notes__", [])
     if isinstance(error, KeyboardInterrupt | click.Abort):
@@ -98,7 +100,9 @@ def report_error(error: BaseException) -> Exit:
         text = " ".join(text.split())
     if notes:
         text = f"{text.rstrip('.')}. {' '.join(notes)}"
-    echo(sanitize_error(f"raftcoord: {text}"), sys.stderr)
+    if isinstance(error, AccessDenied):  # the suggested grant needs another token than the denied one
+        commands = replace(commands, token_file=None)
+    echo(sanitize_error(f"raftcoord: {commands.complete(text)}"), sys.stderr)
     if isinstance(error, CommandError):
         return error.code
     return next(code for kind, code in _CODE_BY_ERROR if isinstance(error, kind))

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import click
@@ -20,6 +21,7 @@ from raftcoord.cli.options import (
     address_option,
     cluster_addresses,
     combine_options,
+    given_commands,
     parse_address_option,
     root_option,
 )
@@ -127,4 +129,5 @@ def make_command_formatter() -> CommandFormatter:
     """
     given, found = root_option("address"), ",".join(_resolve_target().addresses)
     is_local_cluster = all(map(is_local, found.split(",")))
-    return CommandFormatter(found if given or (is_local_cluster and found != address_of_up()) else "")
+    needs_address = given or (is_local_cluster and found != address_of_up())
+    return replace(given_commands(), address=found if needs_address else None)

@@ -12,14 +12,21 @@ import click
 
 from raftcoord import Client
 from raftcoord.cli.exits import CommandError, Exit
-from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
+from raftcoord.client.addresses import (
+    ADDRESS_ENVIRONMENT,
+    address_from_environment,
+    namespace_from_environment,
+    parse_addresses,
+)
 from raftcoord.client.timeouts import parse_timeout
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
+from raftcoord.console.commands import CommandFormatter
 from raftcoord.runtime.units import parse_value
 
 CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
 _COMMAND_SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
+_TOKEN_FILE: Final = "raftcoord.token_file"
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 if TYPE_CHECKING:
@@ -126,6 +133,7 @@ def _use_token_file(context: click.Context, parameter: click.Parameter, file: st
     if file is not None:  # through the environment, so that child processes inherit it
         os.environ[TOKEN_FILE_ENVIRONMENT] = file
         os.environ.pop(TOKEN_ENVIRONMENT, None)
+        context.meta[_TOKEN_FILE] = file
 
 
 def token_file_option(*, hidden: bool) -> Callable[[_F], _F]:
@@ -162,6 +170,16 @@ def root_option(name: str) -> str | None:
     """Return the value of a global option such as `namespace`, or None if it was not given."""
     value: str | None = click.get_current_context().find_root().params.get(name)
     return value
+
+
+def given_commands() -> CommandFormatter:
+    """Return a formatter for suggested commands that repeats this command's connection options."""
+    return CommandFormatter(
+        address=root_option("address"),
+        token_file=click.get_current_context().meta.get(_TOKEN_FILE),
+        namespace=root_option("namespace") or namespace_from_environment(),
+        config=root_option("config"),
+    )
 
 
 def cluster_addresses() -> list[str]:

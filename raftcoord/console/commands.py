@@ -4,34 +4,86 @@ Invariants:
   1. Names are untrusted, so each is quoted as a single shell word.
   2. A command that contains a control character is never suggested. Quoting would not help, because the
      terminal interprets the character before the shell sees it.
+  3. A command has the options that select the cluster, credential and namespace, if it accepts them.
 """
 
 from __future__ import annotations
 
+import re
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftcoord.protocol.sanitize import escape_controls
 
 _PROGRAM: Final = "raftcoord"
+TAKE_NAMESPACE: Final = frozenset(
+    {
+        "variable",
+        "queue",
+        "topic",
+        "event",
+        "lock",
+        "multilock",
+        "rwlock",
+        "semaphore",
+        "schedule",
+        "ls",
+        "rm",
+    }
+)
+TAKE_CONFIG: Final = frozenset(
+    {"init", "status", "top", "ui", "member", "quota", "end-session", "upgrade", "verify", "auth", "token"}
+)
+# A command in backticks, or after a colon at the end of a message.
+_MENTION: Final = re.compile(rf"(?<=`){_PROGRAM} [^`]+(?=`)|(?<=: ){_PROGRAM} [^`;]+$")
 
 
 @dataclass(frozen=True, slots=True)
 class CommandFormatter:
-    """Builds `raftcoord` command lines for one cluster.
+    """Builds `raftcoord` command lines for one cluster. Each attribute is an option's value, or None."""
 
-    Attributes:
-        address: the value for --address, or "" if the cluster is found without it.
-    """
-
-    address: str = ""
+    address: str | None = None
+    token_file: str | None = None
+    namespace: str | None = None
+    config: str | None = None
 
     def __call__(self, *words: str) -> str:
         """Return a quoted command line, or "" if it cannot be made safe."""
-        address_option = ("--address", self.address) if self.address else ()
-        line = shlex.join((_PROGRAM, *address_option, *words))
-        return line if line == escape_controls(line) else ""
+        return self._with_options(shlex.join(words))
+
+    def in_namespace(self, namespace: str | None) -> CommandFormatter:
+        """Return a formatter for another namespace of the same cluster."""
+        return replace(self, namespace=namespace)
+
+    def complete(self, message: str) -> str:
+        """Add the options to the commands in a message, whose author, such as a replica, cannot know them."""
+
+        def completed(mention: re.Match[str]) -> str:
+            line = mention[0].removeprefix(f"{_PROGRAM} ")
+            connects = line.partition(" ")[0] in TAKE_NAMESPACE | TAKE_CONFIG and line != "token generate"
+            return (connects and self._with_options(line)) or mention[0]
+
+        return _MENTION.sub(completed, message)
+
+    def _with_options(self, line: str) -> str:
+        command = line.partition(" ")[0]
+        words = [
+            _PROGRAM,
+            *_option("--address", self.address or None),
+            *_option("--token-file", self.token_file),
+        ]
+        if command in TAKE_NAMESPACE:
+            words += _option("--namespace", self.namespace)
+        words.append(line)
+        if command in TAKE_CONFIG and " --config " not in line:
+            words += _option("--config", self.config)
+        text = " ".join(words)
+        return text if text == escape_controls(text) else ""
 
 
-DEFAULT_FORMATTER: Final = CommandFormatter()  # omits --address
+def _option(name: str, value: str | None) -> list[str]:
+    return [] if value is None else [name, shlex.quote(value)]
+
+
+DEFAULT_FORMATTER: Final = CommandFormatter()  # omits all options

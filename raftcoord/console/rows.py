@@ -13,7 +13,7 @@ from raftcoord.protocol.sanitize import escape_controls
 def object_row(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
     """Return an object as a JSON row. With `values`, include a variable's value."""
     row: dict[str, Any] = {
-        "name": jsonable(info.name),
+        "name": jsonable(info.name, quotes_non_finite=True),
         "kind": info.kind,
         "size_bytes": info.size_bytes,
         "holders": [client_row(holder) for holder in info.holders],
@@ -24,22 +24,22 @@ def object_row(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
     if info.length is not None:
         row["length"] = info.length
     if info.dead_letters is not None:
-        row["dead_letters"] = jsonable(info.dead_letters)
+        row["dead_letters"] = jsonable(info.dead_letters, quotes_non_finite=True)
     for what in ("changed_ago_s", "waiting_for_s"):
         if (ago_s := getattr(info, what)) is not None:
             row[what] = ago_s
     if values and info.kind == "variable":
-        row["value"] = jsonable(info.value)
+        row["value"] = jsonable(info.value, quotes_non_finite=True)
     return row
 
 
 def item_row(item: QueueItem) -> dict[str, Any]:
     """Return a queue item as a JSON row."""
     return {
-        "value": jsonable(item.plain),
+        "value": jsonable(item.plain, quotes_non_finite=True),
         "priority": item.priority,
-        "headers": item.headers,
-        "key": jsonable(item.key),
+        "headers": jsonable(item.headers, quotes_non_finite=True),
+        "key": jsonable(item.key, quotes_non_finite=True),
         "deliveries": item.deliveries,
         "due_in_s": item.due_in_s,
         "expires_in_s": item.expires_in_s,

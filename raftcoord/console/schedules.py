@@ -61,7 +61,8 @@ class ScheduleView(NamedTuple):
 
     def as_json(self) -> dict[str, Any]:
         """Return the name and status as JSON-compatible values."""
-        return {key: jsonable(value) for key, value in {"name": self.name, **self.status._asdict()}.items()}
+        fields = {"name": self.name, **self.status._asdict()}
+        return {key: jsonable(value, quotes_non_finite=True) for key, value in fields.items()}
 
 
 def find_schedule_problems(schedules: Iterable[ScheduleView], commands: CommandFormatter) -> list[Problem]:
@@ -85,8 +86,9 @@ def removal_command(name: Name, namespace: str | None, commands: CommandFormatte
         namespace, name = name
     if type(name) is not str or type(namespace) not in (str, type(None)):
         return ""
-    namespace_option = () if namespace is None else ("--namespace", namespace)
-    return commands(*namespace_option, "schedule", "rm", *(("--",) if name.startswith("-") else ()), name)
+    return commands.in_namespace(namespace)(
+        "schedule", "rm", *(("--",) if name.startswith("-") else ()), name
+    )
 
 
 def time_text(time: datetime | None) -> str:

@@ -1,10 +1,16 @@
-"""Commands that automation repeats: they succeed if the same thing exists, and fail if it differs."""
+"""The CLI in scripts: repeatable commands, strict JSON, and suggestions that work when pasted."""
 
 import json
+import math
+import os
+import re
+import shlex
+from unittest import mock
 
 import pytest
 
-from raftcoord import Admin, Client, LocalCluster, Variable
+from raftcoord import Admin, Client, LocalCluster, Queue, Variable
+from raftcoord.console.texts import parse_json
 
 pytestmark = pytest.mark.slow
 
@@ -72,3 +78,48 @@ def test_wait_healthy_gates_restart(raftcoord):
         for index in {0, 1, 2} - {follower}:
             cluster.kill(index)
         assert status("--wait-healthy", 0) == (3, "unavailable", True)
+
+
+def test_json_option_prints_strict_json(cli, client):
+    value, jobs = [math.nan, -math.inf], Queue("nan/jobs", client=client)
+    Variable("nan/x", client).set(value)
+    jobs.put_many([value, value])
+    with jobs.claim():
+        for line in (
+            "ls nan/ --kind variable --values",
+            "queue items nan/jobs",
+            "queue items nan/jobs --claimed",
+        ):
+            assert parse_json(cli(*line.split(), "--json").out)["value"] == ["NaN", "-Infinity"]
+
+
+def test_quota_warns_about_prefix_outside_namespace(cli):
+    for words in (("set", "jobs/", "1Gi"), ("remove", "jobs/")):
+        done = cli("--namespace", "shop", "quota", *words)
+        assert (done.code, "the quota of shop/" in done.err) == (0, True)
+    assert not cli("--namespace", "shop/eu", "quota", "set", "shop/", "1Gi").err
+
+
+def test_suggested_commands_work_when_pasted(raftcoord, tmp_path):
+    def run(line):
+        with mock.patch.dict(os.environ):  # --token-file sets a variable
+            return raftcoord(*shlex.split(line))
+
+    def paste(line):
+        done = run(line)
+        pasted = run(re.search(r"(?:`|: )raftcoord ([^`\n]+)", done.out + done.err)[1])
+        assert pasted.code == 0, pasted
+        return pasted.out
+
+    with LocalCluster(1, data_dir=tmp_path / "data") as cluster:
+        config, file = f"--config '{tmp_path}/data/replica-0/config.toml'", tmp_path / "my token"
+        file.write_text(run(f"token add me --write '*' {config}").out)
+        me = f"--address {cluster.address} --token-file '{file}'"
+        shop = f"{me} --namespace shop"
+        run(f"{shop} queue put jobs 1")
+        assert "Resumed" in paste(f"{shop} queue pause jobs")
+        for line in (f"{shop} queue status other", f"{shop} rm other", f"{me} ls shop/"):
+            assert " jobs" in paste(line)
+        assert "shop/" in paste(f"quota remove none/ {config}")
+        assert "--token-file" not in run(f"{me} token list").err
+        assert "enforced" in paste(f"auth observe {config}")

@@ -9,6 +9,7 @@ import click
 from raftcoord.admin.admin import Comparison
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.options import given_commands
 from raftcoord.cli.output import echo
 
 
@@ -31,8 +32,8 @@ def upgrade(check: bool) -> None:
         echo(f"The cluster is at version {after}, the latest that its replicas support.")
     elif check:
         echo(
-            f"The cluster is at version {before}. All replicas support version {after}: run `raftcoord "
-            "upgrade`."
+            f"The cluster is at version {before}. All replicas support version {after}: run "
+            f"`{given_commands()('upgrade')}`."
         )
     else:
         echo(

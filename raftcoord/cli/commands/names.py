@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable
@@ -18,7 +17,13 @@ from raftcoord import AccessDenied, ObjectInfo, aio
 from raftcoord.admin.admin import Admin
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_client, operator_options
-from raftcoord.cli.options import CONNECT_TIMEOUT_S, address_option, cluster_addresses, connected_client
+from raftcoord.cli.options import (
+    CONNECT_TIMEOUT_S,
+    address_option,
+    cluster_addresses,
+    connected_client,
+    given_commands,
+)
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.removal import (
     DELETABLE_KINDS,
@@ -29,6 +34,7 @@ from raftcoord.cli.removal import (
 )
 from raftcoord.client.client_info import client_infos
 from raftcoord.client.deadline import Deadline
+from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import clients_text, object_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text, size_text
 from raftcoord.console.viewer import Viewer
@@ -61,11 +67,11 @@ def ls(prefix: str, kind: str | None, values: bool, as_json: bool) -> None:
             if is_terminal and number == 1:
                 echo(f"{'kind':<9} {'size':>9}  name")
             echo(_format_object(info, values=values, is_terminal=is_terminal))
-        if not number and (hint := client.run(_namespace_hint(prefix, client.aio))):
+        if not number and (hint := client.run(_namespace_hint(prefix, client.aio, given_commands()))):
             echo_best_effort(f"raftcoord: found no objects with the prefix {prefix}; {hint}", sys.stderr)
 
 
-async def _namespace_hint(path: str, client: aio.Client) -> str:
+async def _namespace_hint(path: str, client: aio.Client, commands: CommandFormatter) -> str:
     """Return advice if `path` starts with a namespace that has matching objects, and otherwise ""."""
     parts = path.split("/") if client.namespace is None else []
     for count in range(1, len(parts) + 1):
@@ -76,7 +82,7 @@ async def _namespace_hint(path: str, client: aio.Client) -> str:
                 and await NameListing(client, NameScope(namespace, rest), page_names_max=1).next_page()
             ):
                 prefix = rest[: rest.rfind("/") + 1]
-                command = shlex.join(["raftcoord", "--namespace", namespace, "ls", *filter(None, [prefix])])
+                command = commands.in_namespace(namespace)("ls", *filter(None, [prefix]))
                 return f"{namespace} is a namespace, so list its objects with `{command}`"
     return ""
 
@@ -137,9 +143,8 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
         )
         infos = [info for info in found if info.kind in DELETABLE_KINDS and kind in (None, info.kind)]
         if not infos:
-            hint = (
-                client.run(_namespace_hint(name or prefix, client.aio)) or "list objects with `raftcoord ls`"
-            )
+            hint = client.run(_namespace_hint(name or prefix, client.aio, given_commands()))
+            hint = hint or "list objects with `raftcoord ls`"
             raise CommandError(f"found no deletable objects {selection}; {hint}")
         forced = DELETABLE_KINDS if force else ("variable",) if name else ()
         chosen: list[ObjectInfo] = []
@@ -199,7 +204,7 @@ def _show_names(infos: list[ObjectInfo]) -> None:
 
 def _report_kept(infos: list[ObjectInfo], reason: str) -> None:
     if infos:
-        echo_best_effort(f"kept {_kinds_text(infos)}: {reason}", sys.stderr)
+        echo_best_effort(f"kept {_kinds_text(infos)}: {given_commands().complete(reason)}", sys.stderr)
         _show_names(infos)
 
 

@@ -14,10 +14,9 @@ import click
 
 from raftcoord import AccessDenied, ClaimedItem, Client, Queue, QueueStatus, UnsupportedVersion
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import address_option, connected_client, root_option
+from raftcoord.cli.options import address_option, connected_client, given_commands
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.client import default_name
-from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import failure_origin, item_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text
 from raftcoord.objects.queue.client.listed import decode_status
@@ -39,9 +38,7 @@ _FRAMEWORK_ADVICE: Final = (
 
 def suggest(*words: str) -> str:
     """Return a `raftcoord queue` command line for the same cluster and namespace."""
-    namespace = root_option("namespace")
-    options = ("--namespace", namespace) if namespace else ()
-    return CommandFormatter(root_option("address") or "")(*options, "queue", *words)
+    return given_commands()("queue", *words)
 
 
 def missing_queue_text(client: Client, name: str) -> str:
@@ -51,7 +48,8 @@ def missing_queue_text(client: Client, name: str) -> str:
         found = islice(client.names(kind="queue"), QUEUES_SCANNED_MAX)
         names = [info.name for info in found if isinstance(info.name, str)]
     similar = difflib.get_close_matches(name, names, n=1)
-    advice = f"Did you mean {similar[0]!r}?" if similar else "List queues with `raftcoord ls --kind queue`."
+    listing = given_commands()("ls", "--kind", "queue")
+    advice = f"Did you mean {similar[0]!r}?" if similar else f"List queues with `{listing}`."
     return f"queue {name!r} does not exist: it has no items, consumers or options. {advice}"
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+
 import click
 
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
-from raftcoord.cli.options import AliasedGroup
-from raftcoord.cli.output import echo
+from raftcoord.cli.options import AliasedGroup, given_commands
+from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
 from raftcoord.console.usage import PREFIX_COLUMNS, prefix_cells
@@ -32,6 +34,7 @@ def set_(prefix: str, size: str) -> None:
 
     SIZE is a number of bytes, or has a unit: kB, MB, GB, KiB, MiB or GiB. Existing data is never deleted.
     """
+    _warn_about_namespace(prefix)
     admin = make_admin()
     admin.set_quota(prefix, size)
     _print_table([row for row in admin.quotas() if row.prefix == prefix])
@@ -57,9 +60,20 @@ def remove(prefix: str) -> None:
 
     Exits with 1 if the prefix has no quota.
     """
+    _warn_about_namespace(prefix)
     if not make_admin().remove_quota(prefix):
         raise CommandError(f"{prefix} has no quota; list the quotas with `raftcoord quota list`")
     echo(f"removed the quota of {prefix}")
+
+
+def _warn_about_namespace(prefix: str) -> None:
+    namespace = given_commands().namespace
+    if namespace and prefix != (own := f"{namespace.partition('/')[0]}/"):
+        echo_best_effort(
+            f"warning: quotas ignore the namespace, so {prefix} is a top-level prefix. The objects in the "
+            f"namespace {namespace} count towards the quota of {own}",
+            sys.stderr,
+        )
 
 
 def _print_table(rows: list[PrefixUsage]) -> None:

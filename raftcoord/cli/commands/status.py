@@ -135,7 +135,9 @@ def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT
     if summary["reachable"]:
         console.print(f"\n{_format_summary(summary)}")
     for problem in find_problems(summary, commands):
-        console.print(escape_controls(str(problem)))
+        # If no replica responded, the address or the token is not worth repeating.
+        text = commands.complete(problem.text) if summary["reachable"] else problem.text
+        console.print(escape_controls(str(problem._replace(text=text))))
 
 
 def _format_summary(summary: dict[str, Any]) -> str:

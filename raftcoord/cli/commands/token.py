@@ -11,7 +11,7 @@ from raftcoord.admin.admin import Admin, Refusal
 from raftcoord.admin.summary import summarize
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
-from raftcoord.cli.options import AliasedGroup, Duration, combine_options
+from raftcoord.cli.options import AliasedGroup, Duration, combine_options, given_commands
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.client.token_source import load_token_file
@@ -261,7 +261,8 @@ def _print_auth_mode(access: str) -> None:
     echo(_AUTH_MODE_TEXTS[access])
     seconds = summarize(_admin().statuses())["observed_for_s"] if access == "observed" else None
     if seconds is not None:
-        echo(f"Enforcement resumes in {duration_text(seconds)}, or when you run `raftcoord auth on`.")
+        enforce = given_commands()("auth", "on")
+        echo(f"Enforcement resumes in {duration_text(seconds)}, or when you run `{enforce}`.")
 
 
 def _format_denial(denial: Refusal) -> str:

@@ -119,8 +119,7 @@ async def _stopped_state(viewer: Viewer, name: Name) -> _Stopped | None:
         return None
     if code or not ((summary := QueueSummary._make(payload)).is_stalled or summary.is_paused):
         return None
-    scope = ("--namespace", viewer.client.namespace) if viewer.client.namespace else ()
-    command = viewer.commands(*scope, "queue", "status", name) if isinstance(name, str) else ""
+    command = viewer.commands("queue", "status", name) if isinstance(name, str) else ""
     return _Stopped("stalled" if summary.is_stalled else "paused", command)
 
 
