@@ -74,6 +74,7 @@ class SavedQueue(NamedTuple):
     options: OptionMap
     incarnation: int
     length: int
+    is_paused: bool
 
 
 class BackupContents:
@@ -109,7 +110,9 @@ class BackupContents:
 
     def queue(self, key: bytes) -> SavedQueue:
         queue = self._queues.table[key]
-        return SavedQueue(queue.options, queue.incarnation, len(self._in_flight(key)) + queue.size)
+        return SavedQueue(
+            queue.options, queue.incarnation, len(self._in_flight(key)) + queue.size, queue.is_paused
+        )
 
     def items(self, key: bytes) -> Iterator[SavedItem]:
         """Yield a queue's unacknowledged items, then its ready items, then its delayed items."""

@@ -9,6 +9,7 @@ Invariants:
   2. Each batch of items commits together with its checkpoint, and only if the checkpoint is unchanged. An
      attempt therefore enqueues each item at most once, however often it is restarted or run concurrently.
   3. Every selected object and item is counted in the report, as copied or with a reason.
+  4. A queue that is paused in the backup is paused before it receives the first item.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -45,6 +46,9 @@ _CONCURRENT_QUEUES: Final = 8
 _ITEM: Final = "queue item"
 _EXPIRED: Final = "the TTL has run out"
 FULL: Final = "the queue is full"
+_APPEND_HINT: Final = "--non-empty append copies the backup's items anyway"
+
+NonEmpty: TypeAlias = Literal["skip", "append"] | None
 
 
 class Report:
@@ -54,12 +58,16 @@ class Report:
         copied: counts by noun, such as "variable".
         left_out: for each noun and reason, counts by the object's packed name.
         handled: the total of all counts, for a progress display.
+        mixed: the non-empty queues that receive items, although the operator did not choose that.
+        paused: the queues that the copy pauses.
     """
 
     def __init__(self) -> None:
         self.copied: Counter[str] = Counter()
         self.left_out: defaultdict[tuple[str, str], Counter[bytes]] = defaultdict(Counter)
         self.handled = 0
+        self.mixed: list[bytes] = []
+        self.paused: list[bytes] = []
 
     def add(self, noun: str, key: bytes, reason: str | None = None, count: int = 1) -> None:
         """Count something as copied, or as left out for `reason`."""
@@ -93,6 +101,9 @@ class Copier:
     Args:
         now_ms: the wall clock.
         attempt: checkpoints of lower attempts are ignored, so their items are copied again.
+        non_empty: what to do with a queue that has items or claims. None skips it only if it has waiting
+            items and is the backup's incarnation. That is a guess: a drained queue starts a new incarnation
+            unless it has options, and a cleared queue with options does not.
         is_dry_run: only read from the cluster.
     """
 
@@ -103,11 +114,12 @@ class Copier:
         now_ms: Callable[[], int],
         *,
         attempt: int = 1,
+        non_empty: NonEmpty = None,
         is_dry_run: bool = False,
     ) -> None:
         self.report = Report()
         self._contents, self._client, self._now_ms = contents, client, now_ms
-        self._attempt, self._is_dry_run = attempt, is_dry_run
+        self._attempt, self._non_empty, self._is_dry_run = attempt, non_empty, is_dry_run
         self._backup = f"{contents.info.taken_at_ms}-{contents.info.index}"
 
     async def copy(self, selected: Mapping[str, list[bytes]]) -> None:
@@ -152,14 +164,23 @@ class Copier:
         saved, checkpoint = self._contents.queue(key), await self._read_checkpoint(key)
         again = f"--attempt {checkpoint.attempt + 1} copies them again"
         reason = None
+        # An interrupted copy always continues: the items in the queue may be its own.
+        is_in_use = not checkpoint.done and bool((await self._send(key, queues.Unfinished(key)))[1])
         if checkpoint.backup != self._backup:
             reason = f"items were copied from another backup; {again}"
-        elif not checkpoint.done and await self._was_never_deleted(key, saved):
-            reason = "the queue was not deleted, so its contents are newer"
+        elif is_in_use and self._non_empty == "skip":
+            reason = f"the queue has items or claims; {_APPEND_HINT}"
+        elif is_in_use and self._non_empty is None and await self._was_never_deleted(key, saved):
+            reason = f"the queue was not deleted, so its contents are newer; {_APPEND_HINT}"
         if reason is not None:
             self.report.add("queue", key, reason)
             self.report.add(_ITEM, key, reason, saved.length)
             return
+        if is_in_use and saved.length and self._non_empty is None:
+            self.report.mixed.append(key)
+        # A rerun must not undo `resume`, and a queue in use is stopped only to hold back copied items.
+        if saved.is_paused and not checkpoint.done and (saved.length or not is_in_use):
+            await self._pause(key)
         options = saved.options.given
         # `maxsize` comes last, because the backup's waiting and claimed items together may exceed it.
         maxsize = {"maxsize": options.pop("maxsize")} if "maxsize" in options else {}
@@ -168,6 +189,14 @@ class Copier:
         await self._copy_items(key, saved, checkpoint)
         await self._set_missing_options(key, maxsize)
         self.report.add("queue", key, "already copied" if 0 < checkpoint.done == saved.length else None)
+
+    async def _pause(self, key: bytes) -> None:
+        if self._client._is_unsupported(queues.Pause):
+            self.report.add("queue pause", key, "pausing needs cluster version 6")
+            return
+        if not self._is_dry_run:
+            await self._send(key, queues.Pause(key))
+        self.report.paused.append(key)
 
     async def _read_checkpoint(self, key: bytes) -> _Checkpoint:
         code, found = await self._send(key, variables.Get(checkpoint_key(key), wait=False), Code.UNSET)

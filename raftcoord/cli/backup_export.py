@@ -25,12 +25,12 @@ def _variable(contents: BackupContents, key: bytes) -> Iterator[_Record]:
 
 
 def _queue(contents: BackupContents, key: bytes) -> Iterator[_Record]:
-    name = _name(key)
+    name, saved = _name(key), contents.queue(key)
     options = {
         option: _name(value) if isinstance(value, bytes) else value
-        for option, value in contents.queue(key).options.given.items()
+        for option, value in saved.options.given.items()
     }
-    yield {"kind": "queue", **name, "options": options}
+    yield {"kind": "queue", **name, "options": options, **_present(paused=saved.is_paused)}
     for item in contents.items(key):
         yield {"kind": "item", **name, **_item(item)}
 

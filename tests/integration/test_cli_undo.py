@@ -99,3 +99,26 @@ def test_cli_says_when_prefix_is_namespace(cluster, tmp_path, capsys):
     for command in (["ls"], ["rm", "--prefix"], ["copy-from", file, "--prefix"]):
         assert run(["--address", cluster.address, *command, "billing/"]) == int(command != ["ls"])
         assert "--namespace billing" in capsys.readouterr().err
+
+
+def test_cli_copy_from_lets_operator_choose_for_non_empty_queues(cli, cluster, client, tmp_path):
+    file = str(tmp_path / "store.backup")
+    drained, cleared = Queue("pay/drained", client=client), Queue("pay/cleared", client=client, maxsize=9)
+    drained.put("paid")
+    cleared.put("lost")
+    cleared.pause()
+    Admin(cluster.address, secret=cluster.secret).backup(file)
+    drained.claim().ack()
+    cleared.clear()
+    cleared.resume()
+    for queue in (drained, cleared):
+        queue.put("new")
+    copy = ("copy-from", file, "--prefix", "pay/")
+    preview = cli(*copy, "--dry-run")
+    assert preview.err.startswith("warning: would append to 1 queue")
+    assert preview.err.endswith("  pay/drained\n")
+    assert "--non-empty append" in preview.out
+    assert cli(*copy, "--non-empty", "skip").out.startswith("copied nothing")
+    assert "paused 1 queue" in cli("copy-from", file, "pay/cleared", "--non-empty", "append").err
+    assert cleared.resume()
+    assert (drained.get(batch=True), cleared.get(batch=True)) == (["new"], ["new", "lost"])

@@ -6,7 +6,7 @@ import asyncio
 import json
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
@@ -14,10 +14,10 @@ import click
 
 from raftcoord.backup.contents import BackupContents, Selection, split_key
 from raftcoord.backup.restore import format_utc_time
-from raftcoord.cli.backup_copy import FULL, Copier, Report
+from raftcoord.cli.backup_copy import FULL, Copier, NonEmpty, Report
 from raftcoord.cli.backup_export import EXPORTERS
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import address_option, connected_client, root_option
+from raftcoord.cli.options import address_option, connected_client, given_commands, root_option
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.client.addresses import namespace_from_environment
 from raftcoord.console.texts import count_text, name_text
@@ -34,8 +34,8 @@ _NAMES_SHOWN_MAX: Final = 10
     short_help="Restore or export part of a backup.",
     epilog="""\b
 Examples:
-  raftcoord copy-from store.backup --prefix billing/ --dry-run
-  raftcoord copy-from store.backup --namespace billing
+  raftcoord copy-from store.backup --prefix billing/ --non-empty skip --dry-run
+  raftcoord copy-from store.backup --namespace billing --non-empty skip
   raftcoord copy-from store.backup --jsonl > store.jsonl""",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
@@ -44,6 +44,12 @@ Examples:
 @click.option("--namespace", help="Copy this namespace, or select the NAME or --prefix within it.")
 @click.option(
     "--kind", type=click.Choice([KINDS[tag] for tag in EXPORTERS]), help="Copy only objects of this kind."
+)
+@click.option(
+    "--non-empty",
+    type=click.Choice(["skip", "append"]),
+    help="What to do with a queue that has items or claims.  [default: skip it if it has existed since the "
+    "backup and has waiting items; otherwise append, and warn]",
 )
 @click.option("--dry-run", is_flag=True, help="Report what would be copied, and change nothing.")
 @click.option("--jsonl", is_flag=True, help="Print JSON Lines instead, topics included. Needs no cluster.")
@@ -63,6 +69,7 @@ def copy_from(
     prefix: str,
     namespace: str | None,
     kind: str | None,
+    non_empty: NonEmpty,
     dry_run: bool,
     jsonl: bool,
     attempt: int,
@@ -93,27 +100,52 @@ def copy_from(
         for line in _report_lines(_export(contents, selected), "exported", contents, verbose=verbose):
             echo_best_effort(line, sys.stderr)
         return
+    _check_copyable(selected)
+    with connected_client() as client:
+        copier = Copier(
+            contents, client.aio, wall_clock_ms, attempt=attempt, non_empty=non_empty, is_dry_run=dry_run
+        )
+        try:
+            client.run(_copy_with_progress(copier, contents, selected))
+        except (RaftcoordError, KeyboardInterrupt) as error:
+            error.add_note("Run the same command again to continue; it copies no item twice.")
+            raise
+        finally:  # a rerun cannot tell which queues were in use
+            _warn(copier.report, is_dry_run=dry_run, verbose=verbose)
+    verb = "would copy" if dry_run else "copied"
+    for line in _report_lines(copier.report, verb, contents, verbose=verbose):
+        echo(line)
+    if any(reason == FULL for _, reason in copier.report.left_out):
+        raise CommandError("a queue is full; drain it or raise its maxsize, then run the same command again")
+
+
+def _check_copyable(selected: dict[str, list[bytes]]) -> None:
     if not selected.keys() & {"variables", "queues"}:
         found = ", ".join(count_text(len(keys), KINDS[tag]) for tag, keys in selected.items())
         raise CommandError(
             f"only variables and queues can be copied, but the selection has just {found}; export topics "
             "with --jsonl, or restore the whole backup with `raftcoord restore`"
         )
-    total = sum(map(len, selected.values()))
-    total += sum(contents.queue(key).length for key in selected.get("queues", ()))
-    with connected_client() as client:
-        copier = Copier(contents, client.aio, wall_clock_ms, attempt=attempt, is_dry_run=dry_run)
-        try:
-            client.run(_copy_with_progress(copier, selected, total))
-        except (RaftcoordError, KeyboardInterrupt) as error:
-            error.add_note("Run the same command again to continue; it copies no item twice.")
-            raise
-    for line in _report_lines(
-        copier.report, "would copy" if dry_run else "copied", contents, verbose=verbose
-    ):
-        echo(line)
-    if any(reason == FULL for _, reason in copier.report.left_out):
-        raise CommandError("a queue is full; drain it or raise its maxsize, then run the same command again")
+
+
+def _warn(report: Report, *, is_dry_run: bool, verbose: bool) -> None:
+    def show(text: str, keys: list[bytes]) -> None:
+        echo_best_effort("\n".join([f"warning: {text}", *_name_lines(keys, verbose=verbose)]), sys.stderr)
+
+    append, pause = ("would append", "would pause") if is_dry_run else ("appended", "paused")
+    if report.mixed:
+        show(
+            f"{append} to {count_text(len(report.mixed), 'queue')} with items or claims, so finished and "
+            "running jobs can run again; choose with --non-empty skip or --non-empty append",
+            report.mixed,
+        )
+    if report.paused:
+        commands = given_commands().in_namespace(split_key(report.paused[0])[0])
+        show(
+            f"{pause} {count_text(len(report.paused), 'queue')}, as in the backup; resume with "
+            f"`{commands('queue', 'resume', 'NAME')}`",
+            report.paused,
+        )
 
 
 def _namespace_hint(contents: BackupContents, selection: Selection) -> str:
@@ -123,7 +155,12 @@ def _namespace_hint(contents: BackupContents, selection: Selection) -> str:
     return "; summarize its contents with `raftcoord backup inspect`"
 
 
-async def _copy_with_progress(copier: Copier, selected: dict[str, list[bytes]], total: int) -> None:
+async def _copy_with_progress(
+    copier: Copier, contents: BackupContents, selected: dict[str, list[bytes]]
+) -> None:
+    total = sum(map(len, selected.values()))
+    total += sum(contents.queue(key).length for key in selected.get("queues", ()))
+
     async def show() -> None:
         while True:
             await asyncio.sleep(PROGRESS_EVERY_S)
@@ -156,7 +193,11 @@ def _report_lines(report: Report, verb: str, contents: BackupContents, *, verbos
     yield f"{verb} {copied} from the backup of {format_utc_time(contents.info.taken_at_ms)}"
     for (noun, reason), counts in sorted(report.left_out.items()):
         yield f"left out {count_text(counts.total(), noun)}: {reason}"
-        for key in islice(counts, None if verbose else _NAMES_SHOWN_MAX):
-            yield f"  {name_text(split_key(key)[1])}"
-        if not verbose and len(counts) > _NAMES_SHOWN_MAX:
-            yield f"  and {len(counts) - _NAMES_SHOWN_MAX:,} more; list them with --verbose"
+        yield from _name_lines(counts, verbose=verbose)
+
+
+def _name_lines(keys: Collection[bytes], *, verbose: bool) -> Iterator[str]:
+    for key in islice(keys, None if verbose else _NAMES_SHOWN_MAX):
+        yield f"  {name_text(split_key(key)[1])}"
+    if not verbose and len(keys) > _NAMES_SHOWN_MAX:
+        yield f"  and {len(keys) - _NAMES_SHOWN_MAX:,} more; list them with --verbose"

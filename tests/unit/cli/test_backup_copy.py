@@ -14,7 +14,19 @@ from raftcoord.backup.contents import BackupContents, Selection
 from raftcoord.cli import backup_copy
 from raftcoord.cli.backup_copy import FULL, Copier, checkpoint_key
 from raftcoord.cli.backup_export import EXPORTERS
-from raftcoord.objects.queue.operations import ALL, Claim, Close, ConfigureTimed, Get, Items, Put, PutTimed
+from raftcoord.objects.queue.operations import (
+    ALL,
+    Claim,
+    Close,
+    ConfigureTimed,
+    Get,
+    Items,
+    Pause,
+    Put,
+    PutTimed,
+    Resume,
+    Size,
+)
 from raftcoord.objects.queue.options import TimedOptions, as_map
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set, Ttl
@@ -180,6 +192,63 @@ def test_copy_keeps_newer_options_and_resumes_after_full_queue(cluster):
 def test_copy_leaves_surviving_queue_alone(cluster, labels):
     cluster.back_up(PutTimed(JOBS, NUMBERS[:1], **labels), deletes=False)
     assert not cluster.copy(attempt=2)[0]
+
+
+@pytest.mark.parametrize("is_dry_run", [False, True])
+@pytest.mark.parametrize("non_empty", [None, "skip", "append"])
+@pytest.mark.parametrize(
+    ("since_backup", "is_skipped_by_default"),
+    [
+        ([], True),
+        ([Claim(JOBS)], False),
+        ([Get(JOBS, 1)], False),
+        ([Close(JOBS), Put(JOBS, NUMBERS)], False),
+        ([Close(JOBS), PutTimed(JOBS, NUMBERS, delay_ms=9000)], False),
+    ],
+)
+def test_non_empty_queue_follows_choice(cluster, since_backup, is_skipped_by_default, non_empty, is_dry_run):
+    cluster.back_up(Put(JOBS, [b"\x63"]), deletes=False)
+    for operation in since_backup:
+        cluster.send(operation)
+    before = cluster.harness.ask(Size(JOBS))[1]
+    report = asyncio.run(cluster.copying(non_empty=non_empty, is_dry_run=is_dry_run))
+    appends = non_empty == "append" if non_empty else not is_skipped_by_default
+    assert report.copied["queue item"] == appends
+    assert cluster.harness.ask(Size(JOBS))[1] - before == (appends and not is_dry_run)
+    assert bool(report.mixed) == (appends and non_empty is None)
+
+
+@pytest.mark.parametrize("non_empty", [None, "skip", "append"])
+@pytest.mark.parametrize("crash_at", range(6))
+def test_interrupted_copy_of_paused_queue_delivers_nothing_until_resumed(cluster, crash_at, non_empty):
+    cluster.back_up(Pause(JOBS), Put(JOBS, NUMBERS))
+    requests = itertools.count()
+
+    def consume_and_crash():
+        assert not cluster.drain()
+        if next(requests) == crash_at:
+            raise Crash
+
+    cluster.after_request = consume_and_crash
+    with pytest.raises(Crash):
+        cluster.copy(non_empty=non_empty)
+    cluster.copy(non_empty=non_empty)
+    cluster.after_request = lambda: None
+    cluster.send(Resume(JOBS))
+    cluster.copy(non_empty=non_empty)
+    assert cluster.drain() == NUMBERS
+
+
+def test_pause_spares_dry_run_old_cluster_and_queue_that_receives_nothing(cluster):
+    cluster.back_up(Pause(JOBS))
+    assert next(EXPORTERS["queues"](cluster.contents, JOBS))["paused"]
+    assert asyncio.run(cluster.copying(is_dry_run=True)).paused == [JOBS]
+    cluster.send(Put(JOBS, NUMBERS))
+    cluster.copy()
+    assert cluster.drain() == NUMBERS
+    old = Cluster(cluster.path, version=5)
+    old.contents = cluster.contents
+    assert old.copy()[1] == {("queue pause", "pausing needs cluster version 6"): 1}
 
 
 def test_only_higher_attempt_copies_items_again(cluster):
