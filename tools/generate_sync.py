@@ -45,10 +45,16 @@ BEGIN = (
     "# `make generate` writes the lines from here on, from the classes in `objects` and the imports above.\n"
 )
 END = "# The generated lines end here.\n"
-FORMER_MEMBERS = {  # classes that have moved out of a package's `sync.py`
-    "raftcoord.objects.variable": (
-        "from raftcoord.objects.limit.sync import RateLimit  # noqa: F401 - pickles of 0.2.0 name it here\n"
-    ),
+# Appended to the `sync.py` that a class has moved out of. The import is lazy, to keep start-up fast.
+FORMER_MEMBERS = {
+    "raftcoord.objects.variable": """
+def __getattr__(name: str) -> object:
+    if name != "RateLimit":  # pickles of release 0.2.0 name it here
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from raftcoord.objects.limit.sync import RateLimit
+
+    return RateLimit
+""",
 }
 
 SPECIAL_METHODS = {
@@ -146,7 +152,7 @@ class Folder:
         used = {node.id for node in nodes if isinstance(node, ast.Name)}
         used -= {node.arg for node in nodes if isinstance(node, ast.arg)} | self.homes.keys()
         imports = [f"from {self.names[name]} import {name}\n" for name in sorted(used & self.names.keys())]
-        return HEADER + "".join(imports) + FORMER_MEMBERS.get(self.name, "") + self.text
+        return HEADER + "".join(imports) + self.text + FORMER_MEMBERS.get(self.name, "")
 
     def results(self) -> Names:
         """Return the result types that this package defines, such as `SemaphoreStatus`."""

@@ -9,7 +9,6 @@ from typing import Any, Generic, Literal, overload
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
-from raftcoord.objects.limit.sync import RateLimit  # noqa: F401 - pickles of 0.2.0 name it here
 from raftcoord.objects.variable import handle, service_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, Versioned
 from raftcoord.objects.variable.sync_base import SyncService, SyncVariable
@@ -279,3 +278,11 @@ class Variable(SyncVariable, Generic[T]):
             WrongType: the value does not match `type`. To continue, pass the error's `revision`.
         """
         return self._next_change(seen_revision, timeout)
+
+
+def __getattr__(name: str) -> object:
+    if name != "RateLimit":  # pickles of release 0.2.0 name it here
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from raftcoord.objects.limit.sync import RateLimit
+
+    return RateLimit
