@@ -206,6 +206,8 @@ def become(system: str) -> None:
         for name in lacking(module, system) - KEPT.get(module, set()):
             if hasattr(there, name):
                 delattr(there, name)
+        if hasattr(there, "__all__"):  # gevent copies every name in it
+            there.__all__ = [name for name in there.__all__ if hasattr(there, name)]
     if system == "win32":
         for module in POSIX_MODULES.split():
             sys.modules[module] = None  # type: ignore[assignment]
