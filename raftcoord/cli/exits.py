@@ -23,7 +23,13 @@ import click
 from raftcoord.cli.output import echo, is_closed_input_error, redirect_to_devnull
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.local.errors import LocalClusterError
-from raftcoord.protocol.errors import AccessDenied, LockLost, NotConnected, RaftcoordError
+from raftcoord.protocol.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    LockLost,
+    NotConnected,
+    RaftcoordError,
+)
 from raftcoord.protocol.sanitize import sanitize_error
 
 
@@ -100,7 +106,7 @@ def report_error(error: BaseException, commands: CommandFormatter = DEFAULT_FORM
         text = " ".join(text.split())
     if notes:
         text = f"{text.rstrip('.')}. {' '.join(notes)}"
-    if isinstance(error, AccessDenied):  # the suggested grant needs another token than the denied one
+    if isinstance(error, AccessDenied | AuthenticationFailed):  # the suggested fix needs another token
         commands = replace(commands, token_file=None)
     echo(sanitize_error(f"raftcoord: {commands.complete(text)}"), sys.stderr)
     if isinstance(error, CommandError):
