@@ -354,9 +354,10 @@ claims = Queue("jobs").claim().__enter__(), Queue("jobs").claim_many(1)
 lock = Lock("lock", fenced=True)
 for each in (lock, Election("election"), Semaphore(1, "slots"), MultiLock(["a", "b"])):
     each.acquire()
-threading.Thread(target=Lock("lock").acquire, daemon=True).start()
-while not lock.waiters():
-    time.sleep(0.01)
+for name in ("lock", "kept"):
+    threading.Thread(target=Lock(name).acquire, daemon=True).start()
+    while not Lock(name).waiters():
+        time.sleep(0.01)
 """,
         cluster.address,
         namespace,
@@ -365,6 +366,7 @@ while not lock.waiters():
         raftcoord.Variable("foreign").set(1, ephemeral=True)
         out, error = process.communicate(timeout=120)
         assert (out, len(error.splitlines())) == ("lost\nlost\n", 1), error
-        held = [info.name for info in client.names() if info.holders or info.waiting]
+        held = [info.name for info in client.names() if info.holders]
+        assert not any(info.waiting for info in client.names())
         assert held == [*([] if can_list else ["flag"]), "foreign", "kept", "kept"]
         assert sorted(item.deliveries for item in raftcoord.Queue("jobs").items()) == [0, 1]
