@@ -26,6 +26,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("cancel_overtakes_its_wait", "register", ("pause",), 10, 1),
     ("cancelled_wait_stays_queued", "queue", (), 8, 1),
     ("deduplication_window_ignored", "queue", (), 20, 1),
+    ("prefetch_acknowledges_early", "queue", (), 8, 1),
     ("groups_ignore_priorities", "batches", (), 8, 1),
     ("pipeline_continues_after_timeout", "pipeline", (), 8, 1),
     ("waiting_calls_consume_no_permits", "limit", (), 8, 1),

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads import control
+from jepsen_tests.workloads import control, prefetch
 from jepsen_tests.workloads.labels import LABELLED, check_labels, put_labelled
 from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key, run_check
 from raftcoord.simulator.kinds import queue as checks
@@ -24,7 +24,7 @@ TIMED_SHARE: Final = 0.2
 FINAL_DRAIN: Final = "drain_finally"
 _DRAINS_MAX: Final = 20
 _REORDERING: Final = LABELLED | {"put_later", "put_once", "drain", "claim", "ack", "nack", control.CANCEL}
-_FUNCTIONS: Final = _REORDERING | {"put", "take", "qsize", FINAL_DRAIN}
+_FUNCTIONS: Final = _REORDERING | prefetch.FUNCTIONS | {"put", "take", "qsize", FINAL_DRAIN}
 
 
 class Queue:
@@ -35,6 +35,9 @@ class Queue:
     async def step(self, worker: Worker) -> None:
         if worker.rng.random() < TIMED_SHARE:
             await _timed_step(worker)
+            return
+        if worker.rng.random() < prefetch.SHARE:
+            await prefetch.step(worker)
             return
         claims = worker.rng.random() < 0.4
         key = worker.key("claims", 0.8) if claims else worker.key("queue", 0.6)
@@ -71,6 +74,9 @@ class Queue:
             last = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
             if not last:
                 yield Problem(what="items", text=f"the final drain of {key} failed", is_proven=False)
+                continue
+            if key_calls[0].f in prefetch.FUNCTIONS:
+                yield from prefetch.check(key_calls, last[0])
                 continue
             records = [
                 _normalize_abandoned(call).to_record(_argument(call), _result(call))

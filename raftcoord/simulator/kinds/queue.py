@@ -261,6 +261,31 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
         caller.objects.return_handle(claim)
 
 
+async def _prefetch(caller: Caller, step: Step, value: str) -> None:
+    """Process up to three items of a prefetching loop, of which one may fail, and abandon the loop."""
+    loop: Any = _handle(caller, step.name).claims(step_timeout_s(step), prefetch=2 * step.count)
+    claims: list[aio.Claim] = []
+
+    async def take() -> str | None:
+        async for claim in loop:
+            claims.append(await claim.__aenter__())
+            return str(claim.value)
+        return None
+
+    for position in range(3):
+        await caller.call(step, "prefetch", None, take())
+        if not claims:
+            break
+        claim = claims.pop()
+        await asyncio.sleep(step.hold_ms / 1000)
+        if position == step.count:
+            await caller.call(step, "nack", claim.value, claim.nack(0))
+        else:
+            record = await caller.call_inline(step, "ack", claim.value, claim.__aexit__(None, None, None))
+            record.outcome = Outcome.UNKNOWN  # the acknowledgement is only queued
+    await loop.aclose()
+
+
 async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
     """Claim an item and never ack or nack it. Sometimes crash the process."""
     if await _claim(caller, step) is not None and step.count == 1:
@@ -365,6 +390,7 @@ async def _replace_time_limit(caller: Caller, step: Step, value: str) -> None:
 CALLS: Final = (  # only in the scenarios of `directed_queues.py`
     Call("requeue_dead", 1, _requeue_dead),
     Call("claim_extend", 1, _claim_extend, waits=True),
+    Call("prefetch", 1, _prefetch, waits=True),
     Call("take_back", 1, _take_back),
     Call("cancel_item", 1, _cancel),
     Call("reschedule_item", 1, _reschedule),
@@ -456,7 +482,7 @@ _THEMES: Final = (
 _SPECIAL_PUTS: Final = frozenset({"put_later", "put_once", "put_ranked", "put_for_once", "put_brief"})
 _PUTS: Final = frozenset({"put"}) | _SPECIAL_PUTS
 _TAKES: Final = frozenset({"take", "take_batch", "drain"})
-_CLAIMS: Final = frozenset({"claim", "claim_many", "ack", "nack"})
+_CLAIMS: Final = frozenset({"claim", "claim_many", "prefetch", "ack", "nack"})
 _QUEUE_KINDS: Final = frozenset({"qsize", "clear", "close_queue"}) | _PUTS | _TAKES | _CLAIMS
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftcoord.machine.outcome import DONE, OK
 from raftcoord.objects.queue.client.validity import ClaimState
+from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.objects.queue.operations import CancelItem, Nack
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.replica import control, deliveries, items
@@ -42,6 +43,21 @@ def unprocessed_items_stay_claimed() -> Iterator[None]:
 def unprocessed_items_count_a_delivery() -> Iterator[None]:
     """The client nacks the unprocessed items of a batch."""
     with patched(ClaimState, uncounted_requeue=lambda item: Nack(item.hold.key, item.hold.fence, 0)):
+        yield
+
+
+@variant
+def prefetch_acknowledges_early() -> Iterator[None]:
+    """A prefetching loop acknowledges its items when they arrive, not when their work is done."""
+    claim = ClaimLoop._claim
+
+    async def broken(loop: Any, request: Any) -> None:
+        await claim(loop, request)
+        if loop._count > 1:
+            loop._acks.queued.extend(buffered._holdings for buffered in loop._buffer)
+            loop._acks.send()
+
+    with patched(ClaimLoop, _claim=broken):
         yield
 
 

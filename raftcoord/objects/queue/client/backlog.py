@@ -3,7 +3,7 @@
 The cluster counts a time limit from the grant. The backlog extends claims so that it counts from the start.
 
 Invariants:
-  1. Waiting costs a claim at most `FRESH_S` of its time limit.
+  1. Waiting costs a claim at most 1 % of its time limit, or `FRESH_S` if that is more.
   2. While the cluster responds, a claim starts only if it was confirmed within the last `POLL_S`.
   3. After a whole time limit without a start, the worker counts as hung, and its unstarted items are requeued
      uncounted. So no claim ends earlier than its grant allowed.
@@ -31,7 +31,7 @@ logger = get_logger(__name__)
 
 FRESH_S: Final = 0.1  # a claim that starts this soon after its grant needs no request
 _EXTEND_AFTER: Final = 0.5  # of the time limit
-_OVERDUE_AFTER: Final = 0.75  # of the time limit; an extension in the background might then come too late
+_NEGLIGIBLE: Final = 0.01  # of the time limit
 _CHECK_TIMEOUT_S: Final = 1.0
 _CHECK_PAUSE_S: Final = 10.0  # after a check without a response, so that an outage does not delay every start
 _CHECKED_TOGETHER: Final = 256
@@ -91,23 +91,25 @@ class Backlog:
         now = self._started_at = self._now()
         if now - state.extended_at < FRESH_S:
             return state.start()
-        is_certain = now - state.checked_at < POLL_S and not self._has_used(state, _OVERDUE_AFTER)
-        return is_certain and state.hold.key in self._options and self.start_unchecked(state)
+        limit_s = self._limit_of(state)
+        if limit_s is None or now - state.checked_at >= POLL_S or self._needs_restart(state):
+            return False
+        return self.start_unchecked(state)
 
     def start_unchecked(self, state: ClaimState) -> bool:
         """Start a claim, and restart its time limit in the background. Thread-safe."""
         now = self._started_at = self._now()
         if not state.start():
             return False
-        if state.limit_s != 0 and now - state.extended_at >= FRESH_S:
+        if now - state.extended_at >= FRESH_S and (state.limit_s is None or self._needs_restart(state)):
             core = state.hold.core
-            call_on_loop(core, lambda: core.is_closing or core.background.start(self._extend(state)))
+            call_on_loop(core, lambda: core.is_closing or core.background.start(self._restart(state)))
         return True
 
     async def start(self, state: ClaimState) -> bool:
         """Check a claim and restart its time limit. Return False if it has ended, and must not start."""
         is_silent = self._now() - self._silent_at < _CHECK_PAUSE_S and not self._has_used(
-            state, _OVERDUE_AFTER
+            state, _EXTEND_AFTER
         )
         if state.is_held and self._client.state is ClientState.CONNECTED and not is_silent:
             try:
@@ -119,18 +121,27 @@ class Backlog:
             state.give_back("its time limit passed while the cluster did not respond")
         return self.start_unchecked(state)
 
+    def _limit_of(self, state: ClaimState) -> float | None:
+        """Return the claim's time limit, or else its queue's last known limit, or else None."""
+        if state.limit_s is None and (options := self._options.get(state.hold.key)) is not None:
+            return options.limit_s
+        return state.limit_s
+
     def _has_used(self, state: ClaimState, fraction: float) -> bool:
-        """Whether this fraction of the claim's time limit has passed, judging by the last known limit."""
-        limit_s = state.limit_s
-        if limit_s is None and (options := self._options.get(state.hold.key)) is not None:
-            limit_s = options.limit_s
-        return self._now() - state.extended_at >= fraction * (limit_s or math.inf)
+        """Whether this fraction of the claim's time limit has passed."""
+        return self._now() - state.extended_at >= fraction * (self._limit_of(state) or math.inf)
+
+    def _needs_restart(self, state: ClaimState) -> bool:
+        return self._has_used(state, _NEGLIGIBLE) and self._now() - state.extended_at >= FRESH_S
+
+    async def _restart(self, state: ClaimState) -> None:
+        await self._learn_limit(state)
+        if self._needs_restart(state):
+            await self._extend(state)
 
     async def _confirm(self, state: ClaimState) -> None:
-        await self._learn_limit(state)
-        if self._has_used(state, _OVERDUE_AFTER):
-            await self._extend(state)
-        elif (now := self._now()) - state.checked_at >= POLL_S:
+        await self._restart(state)
+        if state.is_held and (now := self._now()) - state.checked_at >= POLL_S:
             # Look as far ahead as the worker is fast: it should wait for about one check per second.
             is_fast = now - self._checked_at < POLL_S
             count = min(2 * self._check_count, _CHECKED_TOGETHER) if is_fast else (self._check_count + 1) // 2
@@ -164,7 +175,6 @@ class Backlog:
                 state.limit_s = options.limit_s
 
     async def _extend(self, state: ClaimState) -> None:
-        await self._learn_limit(state)
         if state.limit_s and state.is_held:
             sent_at = self._now()
             with contextlib.suppress(RaftcoordError):
