@@ -49,8 +49,8 @@ class AckSender:
         self._on_failure, self._on_sent = on_failure, on_sent
         self.queued: deque[ClaimState] = deque()
         self.in_flight: set[asyncio.Task[None]] = set()
-        self._has_timer = False
-        self._sent_at = 0.0  # by the event loop's clock
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_timer = False  # or is about to get one
 
     def add(self, state: ClaimState) -> bool:
         """End a claim and queue its acknowledgement. Return False if it has already ended. Thread-safe."""
@@ -61,27 +61,25 @@ class AckSender:
         if not self._has_timer:
             self._has_timer = True
             core = state.hold.core
-            call_on_loop(core, lambda: self._linger(core, LINGER_S))
+            call_on_loop(core, lambda: self.linger(core))
         return True
 
-    def _linger(self, core: SessionAccess, delay_s: float) -> None:
-        core.loop.call_later(delay_s, self._on_timer, core, self._sent_at, context=contextvars.Context())
-
-    def _on_timer(self, core: SessionAccess, sent_at: float) -> None:
-        if sent_at != self._sent_at:  # the worker is sending its own; staying armed saves it a wake-up call
-            self._linger(core, self._sent_at + LINGER_S - core.loop.time())
-        else:
-            self._has_timer = False  # before draining the queue, so that a concurrent `add` starts a timer
-            self.send()
+    def linger(self, core: SessionAccess) -> None:
+        """Send whatever is queued in `LINGER_S`. Called in advance, this saves `add` from waking the loop."""
+        self._has_timer = True
+        if self._timer is None:
+            self._timer = core.loop.call_later(LINGER_S, self.send, context=contextvars.Context())
 
     def send(self) -> bool:
         """Start sending the queued acknowledgements. Return False if there are none.
 
         A request that follows after one `asyncio.sleep(0)` goes out behind them, in the same write.
         """
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._has_timer = None, False  # before draining, so that a concurrent `add` starts one
         if not self.queued or (core := self.queued[0].hold.core).is_closing:  # closing sends them
             return False
-        self._sent_at = core.loop.time()
         states = [self.queued.popleft() for _ in range(len(self.queued))]
         for _, group in groupby(states, attrgetter("hold.session.id")):
             same_session = list(group)

@@ -195,6 +195,7 @@ class ClaimLoop(Generic[T]):
                 state = request._holdings
                 request._acks, self._core = self._acks, state.hold.core
                 self._core.release_on_close(state.hold, state.operation_on_close)
+                self._acks.linger(self._core)
             return
         claims = await claim_many(
             request, self._sources, self._count, request._timeout, self._on_lost, self._backlog
@@ -203,6 +204,7 @@ class ClaimLoop(Generic[T]):
             claim._acks, claim._holdings.is_hidden = self._acks, True
         self._buffer.extend(claims)
         self._core, self._yielded_at = claims[0]._holdings.hold.core, self._now()
+        self._acks.linger(self._core)
         if len(self._inspected) < len(self._sources):
             await self._warn_of_single_delivery(claims[1:])
 
