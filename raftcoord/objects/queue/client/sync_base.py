@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 from raftcoord.client.timeouts import Timeout
-from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
+from raftcoord.client.typed_values import Stored, T, unpack_all, unpack_item
 from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.claim_handle import Claim
 from raftcoord.objects.queue.client.group_handle import QueueGroup
@@ -41,6 +41,10 @@ class SyncClaimBatch(list[_C]):
         self._client.run(self._aio.__aexit__(kind, described(error), trace))
 
 
+class _TypedClaim(Protocol[T]):
+    _aio: Claim[T]
+
+
 class SyncClaim(SyncLeaseHandle):
     """Base of the synchronous `Claim`. What needs no request runs in the caller's thread."""
 
@@ -49,7 +53,7 @@ class SyncClaim(SyncLeaseHandle):
     def _nack(self, delay: Timeout, timeout: Timeout, *, reason: str | BaseException | None) -> None:
         self._client.run(self._aio.nack(delay, timeout, reason=described(reason)))
 
-    def _value(self) -> Any:
+    def _value(self: _TypedClaim[T]) -> T:
         return self._aio.value
 
     def _aenter(self, sync_class: type[SyncClaim]) -> Self:
