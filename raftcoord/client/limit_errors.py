@@ -18,16 +18,16 @@ _DETAILS: Final = {
         "it has reached the limit of 10,000 (100,000 before cluster version 3); retry later"
     ),
     "too many calls wait for events, variables and topics": (
-        "the cluster has reached its limit of 10,000 (5,000 for read-only tokens), not counting the first "
-        "100 per object; retry later"
+        "this token (before cluster version 7, the cluster) has reached its limit of 10,000 (5,000 for "
+        "read-only tokens); the first 100 calls per object are always accepted; retry later"
     ),
     "too many locks, leases and claims in this session": (
         "it has reached the limit of 50,000, including waiting calls and ephemeral variables; release some, "
         "or use several clients"
     ),
     "too many calls wait for several queues": (
-        "this call would exceed the cluster's limit of 12,000 slots, of which a call takes 4 plus 1 per "
-        "queue; use fewer or smaller queue groups"
+        "this call would exceed the limit of 12,000 slots per token (before cluster version 7, per cluster), "
+        "of which a call takes 4 plus 1 per queue; use fewer or smaller queue groups"
     ),
     "too many claims on this queue": "it has reached the limit of 100,000; acknowledge or requeue some",
     "too many keys that this queue takes once": (

@@ -14,7 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sized
 from typing import Any, Final, Protocol
 
@@ -23,6 +23,7 @@ from raftcoord.machine.outcome import CANCELLED, OK, STALE, Applied, Completed, 
 from raftcoord.machine.prefix_quotas import PrefixQuotas
 from raftcoord.machine.reader_quota import ReaderQuota
 from raftcoord.machine.revision_times import RevisionTimes
+from raftcoord.machine.serving import BYTES_PER_ITEM, Serving
 from raftcoord.machine.session import Hold, Loan, Session
 from raftcoord.machine.sizes import (
     FIXED_SIZE_TYPES,
@@ -41,6 +42,7 @@ from raftcoord.machine.wait_queue import (
     Kind,
     Waiter,
     Waiters,
+    list_waiters,
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, Stores
@@ -48,6 +50,7 @@ from raftcoord.protocol.quota import QUOTA_STATE_KEY
 from raftcoord.protocol.versions import (
     BOUNDED_WAIT_QUEUES_SINCE,
     REVISION_TIMES_SINCE,
+    TOKEN_WAIT_LIMITS_SINCE,
     WAIT_START_TIMES_SINCE,
 )
 
@@ -91,6 +94,7 @@ class Context:
         broadcast_waiters: the number of waiters on kinds with `wakes_all_waiters`, excluding the first
             `BROADCAST_EXEMPT_WAITERS` of each object. It is bounded because one transaction can wake them
             all.
+        serving: the budget for serving waiters, and the objects that are deferred to a later batch.
         deferred_wakeups: during a transaction, the objects to serve after its last change, each with the
             function that serves it; otherwise None.
     """
@@ -111,6 +115,8 @@ class Context:
         self.delays = Deadlines(self.charges)
         self.waiter_count = 0
         self.broadcast_waiters = 0
+        self._broadcast_waits_by_token: Counter[str] = Counter()  # including the exempt waiters
+        self.serving = Serving(self)
         self.applied = Applied()
         self.cow = CopyOnWrite()
         self.touch = self.cow.touch
@@ -147,16 +153,16 @@ class Context:
         next_ms = deadlines.next_ms()
         return None if next_ms is None else next_ms - offset_ms
 
-    def pop_due(self) -> tuple[Expiring, bytes] | None:
+    def pop_due(self, lane: int | None) -> tuple[Expiring, bytes] | None:
         """Remove the earliest deadline or delay and return its kind and object name; None if none is due."""
-        deadlines, offset_ms = self._earliest_deadlines()
-        return deadlines.pop_due(self.now_ms + offset_ms)
+        deadlines, offset_ms = self._earliest_deadlines(lane)
+        return deadlines.pop_due(self.now_ms + offset_ms, lane)
 
-    def _earliest_deadlines(self) -> tuple[Deadlines, int]:
+    def _earliest_deadlines(self, lane: int | None = None) -> tuple[Deadlines, int]:
         """Return `deadlines` or `delays`, whichever is due first, and its offset from cluster time."""
-        delay = self.delays.first()
+        delay = self.delays.first(lane)
         if delay is not None:
-            deadline = self.deadlines.first()
+            deadline = self.deadlines.first(lane)
             if deadline is None or (delay[0] - self.outages_ms, *delay[1:]) < deadline:
                 return self.delays, self.outages_ms
         return self.deadlines, 0
@@ -324,13 +330,18 @@ class Context:
     def can_enqueue_broadcast(self, wait_queue: Sized, session: Session) -> bool:
         """Whether the store-wide limit on broadcast waiters allows one more in this wait queue.
 
-        Read-only sessions get half of the limit, so that they cannot keep other clients from waiting.
+        Read-only sessions get half of the limit, so that they cannot keep other clients from waiting. Since
+        cluster version 7, a token is refused only if its own waits reach the limit too.
         """
         limit = BROADCAST_WAITERS_MAX // 2 if session.is_reader else BROADCAST_WAITERS_MAX
         return (
             len(wait_queue) < BROADCAST_EXEMPT_WAITERS
             or self.broadcast_waiters < limit
             or self.version < BOUNDED_WAIT_QUEUES_SINCE
+            or (
+                self.version >= TOKEN_WAIT_LIMITS_SINCE
+                and self._broadcast_waits_by_token[session.token] < limit
+            )
         )
 
     def enqueue_waiter(self, waiters: Waiters, waiter: Waiter) -> None:
@@ -338,6 +349,10 @@ class Context:
         if waiter.kind.wakes_all_waiters and len(waiters) >= BROADCAST_EXEMPT_WAITERS:
             self.broadcast_waiters += 1
         waiters[waiter.session, waiter.sequence] = waiter
+        self.add_session_wait(waiter)
+
+    def add_session_wait(self, waiter: Waiter) -> None:
+        """Add a waiter to its session."""
         session = self.sessions[waiter.session]
         session.waits[waiter.sequence] = waiter
         self._account_wait(session, waiter, 1)
@@ -357,12 +372,42 @@ class Context:
             size_bytes: the payload size, precomputed when many waiters get the same payload.
         """
         self.dequeue_waiter(waiters, waiter)
+        self.deliver(waiter, (code, payload), size_bytes)
+
+    def end_waits(
+        self,
+        waiters: Waiters,
+        result: Result,
+        size_bytes: int | None = None,
+        chosen: list[Waiter] | None = None,
+    ) -> None:
+        """End all waits in a wait queue, or the `chosen` waits, with one result. Delivery may be deferred."""
+        if not waiters:
+            return
+        if chosen is None or len(chosen) == len(waiters):
+            chosen = list_waiters(waiters)
+            if chosen[0].kind.wakes_all_waiters and len(chosen) > BROADCAST_EXEMPT_WAITERS:
+                self.broadcast_waiters -= len(chosen) - BROADCAST_EXEMPT_WAITERS
+            waiters.clear()
+        else:
+            for waiter in chosen:
+                self.dequeue_waiter(waiters, waiter)
+        size_bytes = size_of(result[1]) if size_bytes is None else size_bytes
+        if size_bytes > LARGE_ANSWER_BYTES:  # only reads have such results; see `cacheable_result`
+            result, size_bytes = _READ_AGAIN, 0
+        self.serving.wake(chosen, result, size_bytes)
+
+    def deliver(self, waiter: Waiter, result: Result, size_bytes: int | None) -> None:
+        """Complete a wait that has left its wait queue, and charge it to the serving budget."""
         session = self.sessions[waiter.session]
         self.touch(session)
         self.remove_session_wait(session, waiter)
-        code, payload = self.cacheable_result(session, waiter.operation, (code, payload), size_bytes)
-        self.cache_wait_result(session, waiter.sequence, (code, payload), size_bytes)
-        self.applied.completed.append(Completed(waiter.session, waiter.sequence, code, payload))
+        if size_bytes is None:
+            size_bytes = size_of(result[1])
+        result = self.cacheable_result(session, waiter.operation, result, size_bytes)
+        self.cache_wait_result(session, waiter.sequence, result, size_bytes)
+        self.serving.budget -= 1 + size_bytes // BYTES_PER_ITEM
+        self.applied.completed.append(Completed(waiter.session, waiter.sequence, *result))
 
     def remove_session_wait(self, session: Session, waiter: Waiter) -> None:
         """Remove a waiter from its session. The caller removes it from its wait queue."""
@@ -374,6 +419,8 @@ class Context:
         self.store_bytes += sign * waiter.size_bytes
         if waiter.operation.stores is _DATA:
             self.charges[waiter.name] += sign * waiter.size_bytes
+        elif waiter.kind.wakes_all_waiters:
+            self._broadcast_waits_by_token[session.token] += sign
         if session.token:
             # the wait may have created the object
             held_bytes = sign * (waiter.size_bytes + OBJECT_BYTES + len(waiter.name))
@@ -394,6 +441,11 @@ class Context:
             # as a duplicate and cannot acquire a grant that no caller would release.
             self.cache_result(session, target, CANCELLED)
             return OK, list(CANCELLED)
+        if (result := self.serving.withdraw(waiter)) is not None:  # the wait ended before its cancellation
+            self.remove_session_wait(session, waiter)
+            result = self.cacheable_result(session, waiter.operation, result)
+            self.cache_wait_result(session, target, result)
+            return OK, list(result)
         waiter.kind.remove_waiter(waiter)
         self.remove_session_wait(session, waiter)
         self.cache_wait_result(session, target, CANCELLED)

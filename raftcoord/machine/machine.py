@@ -7,9 +7,11 @@ Invariants:
   2. Total: if an entry decodes as a batch, every command gets a result. Otherwise `apply_entry` raises before
      changing anything, because a replica that skipped the entry would diverge. It also raises at an upgrade
      to an unsupported cluster version, after applying the preceding commands.
-  3. Time comes from the batch timestamps and is monotonic. A batch first expires the objects that are due, at
-     most `EXPIRIES_PER_BATCH_MAX`, and leaves the rest to the next batch. It then releases some of what ended
-     sessions still hold (`session_cleanup.py`), and finally applies its commands.
+  3. Time comes from the batch timestamps and is monotonic. A batch first serves waiters that earlier
+     batches deferred (`serving.py`), expires objects that are due (`expiry.py`), and releases what ended
+     sessions still hold (`session_cleanup.py`). Then it applies its commands.
+  4. Each of the first three has a budget, and leaves the rest to the next batch. `next_deadline_ms` tells the
+     leader to propose that batch, even if it has no commands.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftcoord.machine import session_cleanup
+from raftcoord.machine import serving, session_cleanup
 from raftcoord.machine.cluster import ClusterOperations, MachineError
 from raftcoord.machine.context import Context
+from raftcoord.machine.expiry import expire_due
 from raftcoord.machine.frozen_list import Frozen, drain
 from raftcoord.machine.object_kind import Handler, ObjectKind, Query
 from raftcoord.machine.outcome import (
@@ -47,7 +50,7 @@ from raftcoord.machine.tokens import Tokens
 from raftcoord.protocol import quota
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import DECODE_ERRORS, Command, Operations, entry_decoder
 from raftcoord.protocol.sessions import (
@@ -83,6 +86,7 @@ _READER_QUOTA_EXCEEDED: Final[Result] = (
 )
 _NOT_A_SESSION_COMMAND: Final[Result] = (int(Code.MALFORMED), "not a command of a session")
 _STORE_FULL: Final[Result] = (int(Code.STORE_FULL), None)
+_BUSY: Final[Result] = (int(Code.BUSY), "earlier calls on this object are still being served")
 _WAITING_CODE: Final = int(Code.WAITING)
 _SESSION_CLOSED: Final[Result] = (OK, None)  # a sentinel, compared by identity: this result is not cached
 
@@ -134,7 +138,8 @@ class Machine:
         self._session_cleanup = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
         self.prefixes = context.prefixes
-        self._parts = context, self.tokens, *self._kinds
+        self._serving = context.serving
+        self._parts = context, context.serving, self.tokens, *self._kinds
         context.permits = self.tokens.permits
         self._handlers: dict[type[Operation[Any]], Handler] = {
             CloseSession: self._close_session,
@@ -159,6 +164,7 @@ class Machine:
             self._leader_handlers.update(kind.leader_handlers)
             self._queries.update(kind.queries)
             self._follower_queries.update(kind.follower_queries)
+        self._kind_of = {operation: kind for kind in self._kinds for operation in kind.handlers}
         self._by_nonce: dict[bytes, int] = {}
 
     def __repr__(self) -> str:
@@ -167,7 +173,7 @@ class Machine:
     @property
     def is_at_rest(self) -> bool:
         """Whether the machine is quiescent: all sessions have ended, and only persistent objects remain."""
-        return not self._by_nonce and self._context.is_at_rest
+        return not (self._by_nonce or self._serving.deferred) and self._context.is_at_rest
 
     @property
     def now_ms(self) -> int:
@@ -277,9 +283,11 @@ class Machine:
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which even an empty batch would change an object, or None if never.
 
-        A time at or before `now_ms` means that expiry or cleanup work is left over from the last batch.
+        A time at or before `now_ms` means that work is left over from the last batch.
         """
-        return self._context.next_deadline_ms() if self._session_cleanup.is_at_rest else 0
+        if self._serving.deferred or not self._session_cleanup.is_at_rest:
+            return 0
+        return self._context.next_deadline_ms()
 
     # Applying entries.
 
@@ -310,6 +318,9 @@ class Machine:
             context.now_ms = now_ms
         if context.now_ms >= context.revision_times.next_ms:
             context.record_revision_time()
+        if self._serving.deferred:
+            self._serving.resume()
+        self._serving.budget = serving.SERVED_PER_BATCH_MAX
         if context.deadlines.count or context.delays.count:
             self._expire()
         self._session_cleanup.begin_batch()
@@ -325,12 +336,7 @@ class Machine:
         limit = EXPIRIES_PER_BATCH_MAX
         if context.version >= BATCHED_CLEANUP_SINCE:
             limit = min(limit, session_cleanup.RELEASED_PER_BATCH_MAX)
-        for _ in range(limit):
-            due = context.pop_due()
-            if due is None:
-                return
-            kind, name = due
-            kind.expire(name)
+        expire_due(context, limit)
 
     def _apply_command(self, command: Command[Any]) -> Result:
         context = self._context
@@ -363,11 +369,14 @@ class Machine:
         if session.is_reader and not self._has_room_for_reader(session, operation):
             context.account_results(session)
             return _READER_QUOTA_EXCEEDED
+        if self._serving.deferred and self._must_retry(session, operation):
+            context.account_results(session)
+            return _BUSY
         # Check the quota after deduplication. Otherwise a write that took effect just before the store filled
         # up would be reported as refused when it is retried.
-        if context.metadata.get(quota.QUOTA_STATE_KEY) and self.quota_state.rejects(operation.stores):
-            result = _STORE_FULL
-        elif self.prefixes.full and (rejection := self.prefixes.rejection(operation)):
+        if (context.metadata.get(quota.QUOTA_STATE_KEY) or self.prefixes.full) and (
+            rejection := self._quota_rejection(operation)
+        ):
             result = rejection
         else:
             result = handler(session, sequence, operation)
@@ -378,6 +387,22 @@ class Machine:
         elif result is not _SESSION_CLOSED:
             context.cache_result(session, sequence, result)
         return result
+
+    def _must_retry(self, session: Session, operation: Operation[Any]) -> bool:
+        """Whether a command has to wait for deferred waiters (invariant 3 of `serving.py`)."""
+        # A wait that times out is a negative result too, like that of the same call without waiting.
+        if isinstance(operation, Cancel) and operation.target in session.waits:
+            operation = without_waiting(session.waits[operation.target].operation)
+        kind = self._kind_of.get(type(operation))
+        return kind is not None and kind.must_retry(operation)
+
+    def _quota_rejection(self, operation: Operation[Any]) -> Result | None:
+        kind = self._kind_of.get(type(operation))
+        if kind is None or kind.is_exempt_from_quota(operation):
+            return None
+        if self.quota_state.rejects(operation.stores):
+            return _STORE_FULL
+        return self.prefixes.rejection(operation) if self.prefixes.full else None
 
     def _has_room_for_reader(self, session: Session, operation: Operation[Any]) -> bool:
         if type(operation) is CloseSession:
@@ -537,7 +562,7 @@ class Machine:
         context = self._context
         tables: list[tuple[str, Frozen]] = [(_SESSIONS, list(context.sessions.values()))]
         tables += [(kind.tag, kind.snapshot_objects()) for kind in self._kinds]
-        tables.append((self.tokens.tag, self.tokens.snapshot_objects()))
+        tables += [(part.tag, part.snapshot_objects()) for part in (self.tokens, self._serving)]
         header = [
             FORMAT,
             FORMAT_VERSION,
@@ -590,7 +615,10 @@ class Machine:
         if without_tokens:
             self.tokens.remove_all()
         self._by_nonce.clear()
+        self._serving.budget = 0  # a grant to a session that is about to end would count as a delivery
         self._session_cleanup.end_all()
+        while self._serving.deferred:
+            self._serving.resume()
         self.prefixes.settle()
 
     def _decode_session(self, fields: list[Any]) -> Session:
@@ -613,6 +641,7 @@ class Machine:
         }
         loaders[_SESSIONS] = partial(context.load, self._decode_session)
         loaders[self.tokens.tag] = partial(context.load, self.tokens.decode)
+        loaders[self._serving.tag] = self._serving.load
         for tag, count in header.counts.items():
             while count:
                 part = list(islice(values, min(count, _LOAD_BATCH_OBJECTS)))

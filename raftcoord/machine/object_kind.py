@@ -14,7 +14,7 @@ from raftcoord.machine.context import TOO_MANY_BROADCAST_WAITERS, TOO_MANY_WAITE
 from raftcoord.machine.frozen_list import Frozen, join_parts
 from raftcoord.machine.outcome import WAITING, Result
 from raftcoord.machine.session import Loan, Session
-from raftcoord.machine.sizes import FIXED_SIZE_TYPES, OBJECT_BYTES, size_of
+from raftcoord.machine.sizes import OBJECT_BYTES
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.table import Table
 from raftcoord.machine.wait_queue import Waiter, Waiters
@@ -190,6 +190,10 @@ class ObjectKind(ABC, Generic[_Object]):
         """
         return None
 
+    def is_exempt_from_quota(self, operation: Operation[Any]) -> bool:
+        """Whether a command that a quota would refuse is needed to contain the incident."""
+        return False
+
     # Waits.
 
     def register_wait(
@@ -213,13 +217,6 @@ class ObjectKind(ABC, Generic[_Object]):
             return TOO_MANY_OBJECTS
         return self.register_wait(item.waiters, item.name, session, sequence, operation)
 
-    def end_waits(self, waiters: Waiters, result: Result) -> None:
-        """Complete every wait in the queue with the same result."""
-        code, payload = result
-        size_bytes = 0 if type(payload) in FIXED_SIZE_TYPES else size_of(payload)
-        for waiter in list(waiters.values()):
-            self.context.complete_wait(waiters, waiter, code, payload, size_bytes)
-
     def remove_waiter(self, waiter: Waiter) -> None:
         """Remove a waiter from its object's wait queue, without serving the waiters behind it."""
         item: Any = self.table[waiter.name]
@@ -229,6 +226,13 @@ class ObjectKind(ABC, Generic[_Object]):
     @abstractmethod
     def serve(self, name: bytes) -> None:
         """Complete the waits that can now succeed, and drop the object if it is empty."""
+
+    def resume(self, name: bytes) -> None:
+        """Continue serving an object for which `Serving.defers` returned True in an earlier batch."""
+
+    def must_retry(self, operation: Operation[Any]) -> bool:
+        """Whether a new command would overtake deferred waiters, or fail only because of them."""
+        return False
 
     # Holds, loans and deadlines.
 
@@ -299,6 +303,10 @@ class ObjectKind(ABC, Generic[_Object]):
 
     def restore_waiters(self, waiters: Waiters, name: bytes, encoded: list[Any]) -> None:
         """Rebuild a wait queue from a snapshot, in order."""
-        for session, sequence, operation, *started_ms in encoded:
-            waiter = Waiter(self, name, session, sequence, self.decode_operation(operation), *started_ms)
-            self.context.enqueue_waiter(waiters, waiter)
+        for fields in encoded:
+            self.context.enqueue_waiter(waiters, self.decode_waiter(name, fields))
+
+    def decode_waiter(self, name: bytes, fields: list[Any]) -> Waiter:
+        """Rebuild a waiter from `Waiter.encoded`."""
+        session, sequence, operation, *started_ms = fields
+        return Waiter(self, name, session, sequence, self.decode_operation(operation), *started_ms)

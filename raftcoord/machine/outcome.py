@@ -67,3 +67,6 @@ class Applied(msgspec.Struct):
     changed_schedules: list[bytes] = []  # schedules whose next run the leader must recompute
     hash_checks: list[HashCheckStarted | HashCheckFinished] = []
     invalidated_principals: list[str] = []  # their connections must authenticate again
+    timers: list[bytes] = []  # the object of each timer that fired
+    resumed_count: int = 0  # how many of `completed` an earlier batch had deferred; they come first
+    is_deferring: bool = False  # whether waiters are left to the next batch (`serving.py`)

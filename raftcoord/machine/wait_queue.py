@@ -14,7 +14,7 @@ WAIT_QUEUE_LENGTH_MAX: Final = (
     10_000  # applies since cluster version 3, because one command may serve the whole queue
 )
 BROADCAST_EXEMPT_WAITERS: Final = 100  # per object; these do not count towards the limit below
-BROADCAST_WAITERS_MAX: Final = 10_000  # store-wide, for kinds with `wakes_all_waiters`
+BROADCAST_WAITERS_MAX: Final = 10_000  # for kinds with `wakes_all_waiters`; see `can_enqueue_broadcast`
 
 
 class Kind(Protocol):
@@ -26,6 +26,8 @@ class Kind(Protocol):
     def remove_waiter(self, waiter: Waiter) -> None: ...
 
     def serve(self, name: bytes) -> None: ...
+
+    def resume(self, name: bytes) -> None: ...
 
     def release(self, sessions: Any, holds: Any) -> Iterable[bytes]: ...
 

@@ -83,6 +83,10 @@ REPLACED_OPTIONS_SINCE: Final = 6  # a queue remembers the option values that `C
 RELAY_SINCE: Final = 6  # a connection can relay writes into other sessions of its token (`InSession`)
 
 # Version 7 (release 0.7.0).
+SERVING_BUDGET_SINCE: Final = 7  # a batch serves a bounded number of waiters, and defers the rest
+FAIR_EXPIRY_SINCE: Final = 7  # prefixes share a batch's budget for timers
+TOKEN_WAIT_LIMITS_SINCE: Final = 7  # the limits on multi-queue and broadcast waits apply to each token
+CONTAINMENT_SINCE: Final = 7  # no quota refuses to pause or configure an existing queue
 
 
 class Release(msgspec.Struct, frozen=True):

@@ -24,9 +24,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from raftcoord.machine import Applied, Machine
+from raftcoord.machine import Applied, Machine, serving
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import ALL, PAGE_ITEMS_MAX, Get, ItemsPlaced, Place, Resume
+from raftcoord.objects.queue.operations import ALL, PAGE_ITEMS_MAX, Configure, Get, ItemsPlaced, Place, Resume
 from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
@@ -84,7 +84,7 @@ class Comparison:
         """Run one step on both, and compare their states."""
         if isinstance(step, Fill):
             applied = self.machine.apply(0, [by_leader(SetFullness(step.fullness))])
-            self.model.advance(0)
+            self.model.advance(0, applied)
             self._compare_effects(self.model.effects, applied.completed)
             self.model.fullness = step.fullness
         elif isinstance(step, Restore):
@@ -113,7 +113,7 @@ class Comparison:
         commands = self.player.commands_of(step)
         applied = self.machine.apply_entry(entry(self.player.now_ms, *commands))
         self.player.learn(applied)
-        self.model.advance(self.player.now_ms)
+        self.model.advance(self.player.now_ms, applied)
         by_time = self.model.effects
         self._compare_effects(by_time, applied.completed[: len(by_time)])
         self.model.effects = []
@@ -138,7 +138,8 @@ class Comparison:
             assert applied.ended == ended
             self.model.expire(ended)
         else:
-            answer = self.model.apply(command.session, command.sequence, command.acked, operation)
+            actual = None if code == Code.LIMIT else (code, payload)
+            answer = self.model.apply(command.session, command.sequence, command.acked, operation, actual)
             self._compare(answer, (code, payload))
 
     # Comparisons.
@@ -252,6 +253,12 @@ def test_full_store_never_grows_from_accepted_operations(seed: int) -> None:
     is_over = (seed + seed // len(FOCUSES)) % 2  # alternates for each focus
     fullness = QuotaState.OVERFULL if is_over else QuotaState.FULL
     machine, log = both.machine, steps_of_seed(seed)
+    # An existing queue can still be configured, for example with the name of a dead-letter queue.
+    log = (
+        step
+        for step in log
+        if not (isinstance(step, Act) and issubclass(step.operation.operation, Configure))
+    )
     if not is_over:  # the reserve is the one way to add data to a full store
         log = (step for step in log if not (isinstance(step, Act) and step.operation.operation is UseReserve))
 
@@ -272,6 +279,21 @@ def test_full_store_never_grows_from_accepted_operations(seed: int) -> None:
         left_bytes = work(60)
         assert left_bytes <= data_bytes
         data_bytes = left_bytes
+
+
+@pytest.mark.parametrize("seed", range(examples(4) * len(FOCUSES)))
+def test_deferred_serving_matches_reference_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(seed)
+    monkeypatch.setattr(serving, "SERVED_PER_BATCH_MAX", rng.choice([0, 0, 1, 2]))
+    both = Comparison()
+    for step in islice(steps_of_seed(seed), 400):
+        both.step(step)
+        if both.model.deferral.is_active and rng.random() < 0.5:
+            both.step(Restore())
+    while both.model.deferral.is_active:
+        both.step(Pass(0))
+    monkeypatch.undo()
+    both.finish()
 
 
 def test_quota_state_change_fires_due_deadlines_like_model() -> None:

@@ -98,7 +98,7 @@ class Barriers(ObjectKind[Barrier]):
     def _mark_broken(self, barrier: Barrier) -> None:
         """Break a barrier and fail its waiters. The caller has already touched it."""
         barrier.is_broken = True
-        self.end_waits(barrier.waiters, _BROKEN)
+        self.context.end_waits(barrier.waiters, _BROKEN)
 
     def _reset(self, session: Session, sequence: int, operation: Reset) -> Result:
         barrier = self.table.get(operation.name)

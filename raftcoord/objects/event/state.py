@@ -62,7 +62,7 @@ class Events(KindWithUnusedTtl[Event]):
         event.is_set = True
         if was_clear:
             self.context.charges[event.name] += self.charged_bytes(event)
-        self.end_waits(event.waiters, DONE)
+        self.context.end_waits(event.waiters, DONE)
         self.mark_used(event, operation)
         return OK, was_clear
 

@@ -81,7 +81,7 @@ class Latches(KindWithUnusedTtl[Latch]):
             return TOO_MANY_OBJECTS
         latch.remaining = max(latch.remaining - operation.by, 0)
         if not latch.remaining:
-            self.end_waits(latch.waiters, DONE)
+            self.context.end_waits(latch.waiters, DONE)
         self.mark_used(latch, operation)
         return OK, latch.remaining
 
@@ -94,7 +94,7 @@ class Latches(KindWithUnusedTtl[Latch]):
         if latch is None:
             return OK, False
         self.delete(operation.name)
-        self.end_waits(latch.waiters, (int(Code.CLOSED), None))
+        self.context.end_waits(latch.waiters, (int(Code.CLOSED), None))
         return OK, True
 
     def _query_wait(self, operation: Wait) -> Result | None:

@@ -9,7 +9,8 @@ Invariants:
      requests cannot overtake each other, starve or deadlock.
   2. While a lock has waiters, it is not granted to a later request. An offer therefore stands until its
      request is granted or removed.
-  3. No request keeps waiting once it has been offered as many locks as it needs.
+  3. No request keeps waiting once it has been offered as many locks as it needs, unless the serving budget
+     defers it. It then keeps its offers, and waits for the turn of its first lock.
   4. A lock is in the table while it has holders or waiters.
   5. Grants and requests are immutable, so `Context.touch` is unnecessary. Snapshots contain only grants and
      requests, and everything else is derived from them.
@@ -35,7 +36,7 @@ from raftcoord.machine.table import Table
 from raftcoord.machine.wait_queue import Waiter, Waiters, list_waiters
 from raftcoord.objects.lock.operations import Acquire, Release, Status
 from raftcoord.objects.lock.operations import Waiters as ListWaiters
-from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.protocol.operation import HOLDERS_MAX, Operation
 
 _GRANT, _REQUEST = 0, 1  # the first snapshot field, which gives the record type
 _NO_NAME = b""  # placeholder in waits and holds, which may cover several locks
@@ -120,6 +121,13 @@ class Locks(ObjectKind[Any]):
         self._requests: Waiters = OrderedDict()  # all waiting requests, in log order
         self._last_order = 0
         self._ready: list[tuple[int, Request]] = []  # requests with enough offers; a heap by order
+        self._deferred: dict[bytes, list[tuple[int, Request]]] = {}  # the same, by first lock
+        self._names_max = 0  # of any request since there were none
+
+    @property
+    def waiting_names_max(self) -> int:
+        """An upper bound on the names in a waiting request, for cost estimates; not replicated state."""
+        return self._names_max if self._requests else 0
 
     # Operations.
 
@@ -150,6 +158,7 @@ class Locks(ObjectKind[Any]):
         return not lock.wait_queue and lock.is_free_for(shared=True)
 
     def _enqueue(self, request: Request) -> None:
+        self._names_max = max(self.waiting_names_max, len(request.names))
         self.context.enqueue_waiter(self._requests, request)
         self._last_order += 1
         request.order = self._last_order
@@ -242,6 +251,10 @@ class Locks(ObjectKind[Any]):
             if (request.session, request.sequence) not in self._requests:
                 continue  # session cleanup removed it after it became ready
             offered = request.names
+            if self.context.serving.defers(self, offered[0]):
+                self._defer(request)
+                continue
+            self.context.serving.budget -= len(offered) // 2
             if len(offered) > 1:
                 offered = [name for name in offered if self.table[name].offered_to is request]
             session = self.context.sessions[request.session]
@@ -249,6 +262,24 @@ class Locks(ObjectKind[Any]):
             self._dequeue(request)
             size_bytes = 2 * SLOT_BYTES + self._grants[payload[0]].size_bytes - OBJECT_BYTES
             self.context.complete_wait(self._requests, request, OK, payload, size_bytes)
+
+    def _defer(self, request: Request) -> None:
+        heapq.heappush(self._deferred.setdefault(request.names[0], []), (request.order, request))
+
+    def resume(self, name: bytes) -> None:
+        self._ready = self._deferred.pop(name, [])
+        self.serve(_NO_NAME)
+
+    def must_retry(self, operation: Operation[Any]) -> bool:
+        if (
+            not isinstance(operation, Acquire)
+            or operation.wait
+            or not self.context.serving.deferred_by_kind[self]
+        ):
+            return False
+        # An offered lock may become available when its request is granted, and any deferred request may be
+        # ahead of that request in the wait queue of another lock.
+        return any(lock is not None and lock.offered_to for lock in map(self.table.get, operation.names))
 
     def _dequeue(self, request: Request) -> None:
         """Remove a request from all of its wait queues, and offer those locks to the next waiters."""
@@ -282,6 +313,10 @@ class Locks(ObjectKind[Any]):
     def snapshot_objects(self) -> list[SnapshotObject]:
         requests = [waiter for waiter in list_waiters(self._requests) if isinstance(waiter, Request)]
         return [*self._grants.values(), *requests]
+
+    def on_restored(self) -> None:
+        while self._ready:
+            self._defer(self._ready.pop()[1])
 
     def decode(self, fields: list[Any]) -> SnapshotObject:
         mark = self.context.cow.generation

@@ -124,7 +124,7 @@ class Semaphores(KindWithUnusedTtl[Semaphore]):
         self.delete(operation.name)
         for fence, holder in semaphore.leases.items():
             self.context.remove_hold(holder, fence)
-        self.end_waits(semaphore.waiters, (int(Code.CLOSED), None))
+        self.context.end_waits(semaphore.waiters, (int(Code.CLOSED), None))
         return OK, True
 
     def view(self, name: bytes) -> ObjectView:

@@ -55,7 +55,7 @@ from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
 _ENTRIES_MAX: Final = 300  # per page, even if the request asks for more
@@ -252,6 +252,12 @@ class Store(ObjectKind[Any]):
     def _use_reserve(self, session: Session, sequence: int, operation: UseReserve) -> Result:
         write = operation.write
         return self._kinds_by_change()[type(write)].handlers[type(write)](session, sequence, write)
+
+    def must_retry(self, operation: Operation[Any]) -> bool:
+        parts: Sequence[Operation[Any]] = ()
+        if isinstance(operation, Commit | UseReserve):
+            parts = operation.changes if isinstance(operation, Commit) else [operation.write]
+        return any(self._kinds_by_change()[type(part)].must_retry(part) for part in parts)
 
     def _kinds_by_change(self) -> dict[type[Any], ObjectKind[Any]]:
         if not self._kinds:

@@ -19,7 +19,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import Struct, field
@@ -30,7 +31,7 @@ from raftcoord.machine.outcome import BEHIND, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.machine.unused_ttl import IdleTimer, KindWithUnusedTtl
-from raftcoord.machine.wait_queue import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters, list_waiters
 from raftcoord.objects.topic.messages import Messages
 from raftcoord.objects.topic.operations import (
     RETENTION_BYTES,
@@ -47,6 +48,8 @@ from raftcoord.protocol.errors import Code
 
 _LEADER_ONLY_OFFSET: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
+_RANGE_OF: Final = attrgetter("operation.offset", "operation.count_max")  # of a waiter
+_READ_AGAIN: Result = (int(Code.READ_AGAIN), None)
 _CLOSED: Final[Result] = (int(Code.CLOSED), None)
 # A result stops before the message that would exceed this. Keepalive responses queue behind the result, so on
 # a slow network it must arrive well within the session TTL.
@@ -168,6 +171,14 @@ class Topic(Struct, eq=False):
         self._trim_gaps()
 
 
+def _result_of_wait(topic: Topic, offset: int, count_max: int) -> tuple[Result, int] | None:
+    """Return the result of a waiting read with its size, or None if the read keeps waiting."""
+    if count_max > _CACHED_MESSAGES_MAX and topic.has_more_than(_CACHED_MESSAGES_MAX, offset):
+        return _READ_AGAIN, 0
+    found = topic.read(offset, count_max)
+    return None if found is None else ((OK, found), size_of(found))
+
+
 class Topics(KindWithUnusedTtl[Topic]):
     """The table of topics, and their operation handlers."""
 
@@ -231,19 +242,12 @@ class Topics(KindWithUnusedTtl[Topic]):
     def _serve(self, topic: Topic) -> None:
         """Complete the wait of every reader that now has a message."""
         # Most readers ask for the same range, so compute each result once.
-        results: dict[tuple[int, int], tuple[list[Any], int] | None] = {}
-        for waiter in list(topic.waiters.values()):
-            assert isinstance(waiter.operation, Read)
-            key = waiter.operation.offset, waiter.operation.count_max
-            if key[1] > _CACHED_MESSAGES_MAX and topic.has_more_than(_CACHED_MESSAGES_MAX, key[0]):
-                self.context.complete_wait(topic.waiters, waiter, int(Code.READ_AGAIN), None)
-                continue
+        results: dict[tuple[int, int], tuple[Result, int] | None] = {}
+        for key, run in groupby(list_waiters(topic.waiters), _RANGE_OF):
             if key not in results:
-                found = topic.read(*key)
-                results[key] = None if found is None else (found, size_of(found))
-            result = results[key]
-            if result is not None:
-                self.context.complete_wait(topic.waiters, waiter, OK, *result)
+                results[key] = _result_of_wait(topic, *key)
+            if (result := results[key]) is not None:
+                self.context.end_waits(topic.waiters, *result, list(run))
         self.update_timer(topic)
 
     def _read(self, session: Session, sequence: int, operation: Read) -> Result:
@@ -264,7 +268,7 @@ class Topics(KindWithUnusedTtl[Topic]):
         self.context.deadlines.clear(self, name)
         self.context.number = max(self.context.number, topic.next_offset)
         self.context.applied.changed.append(name)
-        self.end_waits(topic.waiters, _CLOSED)
+        self.context.end_waits(topic.waiters, _CLOSED)
 
     # Queries.
 

@@ -384,7 +384,7 @@ class Variables(ObjectKind[Variable]):
     def _serve_all(self, variable: Variable) -> None:
         """Complete all waits, which are all ready by invariant 2."""
         assert variable.waiters is not None
-        self.end_waits(variable.waiters, (OK, variable.state))
+        self.context.end_waits(variable.waiters, (OK, variable.state))
         variable.waiters = None
 
     def remove_waiter(self, waiter: Waiter) -> None:

@@ -152,6 +152,9 @@ class SessionRelay:
         code: int,
         payload: Any,
     ) -> None:
+        if code == Code.BUSY:  # the caller retries only the outer request
+            connection.respond(outer_sequence, code, payload)
+            return
         audit = self._authorizer.audit
         if audit.all_writes and changes_objects(operation):
             audit.record_write(entry.token, connection.peer, entry.session_id, operation, code)

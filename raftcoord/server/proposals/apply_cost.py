@@ -21,6 +21,7 @@ from raftcoord.machine import Machine
 from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.latch import operations as latch
+from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.schedule import operations as schedule
@@ -29,7 +30,7 @@ from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, Operation
-from raftcoord.protocol.sessions import Return
+from raftcoord.protocol.sessions import Cancel, Return
 
 COMMAND_US: Final = 15  # a simple command
 CROWD_WAITERS: Final = 1000  # with fewer waiters in the whole store, one batch may wake all of them
@@ -49,6 +50,7 @@ _WAKES_ALL: Final[Mapping[str, tuple[type[Operation[Any]], ...]]] = {
     "barriers": (barrier.Arrive, barrier.Break, barrier.Leave, barrier.Reset),
     "events": (event.Set,),
     "latches": (latch.CountDown, latch.Delete),
+    "limits": (limit.GiveBack,),
     "queues": (queue.Close, queue.Configure, queue.Resume),
     "schedules": (schedule.Remove,),
     "semaphores": (semaphore.Close,),
@@ -106,10 +108,13 @@ class ApplyCosts:
                 variable.CompareAndSet: lambda operation: _compare(operation) + self._conflict(operation),
                 variable.Swap: self._conflict,
                 variable.Delete: lambda operation: self._conflict(operation) if operation.revision else 0,
+                Cancel: lambda operation: int(machine.kind("locks").waiting_names_max // 2),
                 Return: lambda operation: _RETURN_US,
             }
         )
-        self._crowded = _ByType({**self._uncrowded, lock.Release: self._release_to_readers})
+        self._crowded = _ByType(
+            {**self._uncrowded, lock.Release: self._release_to_readers, limit.Take: self._change_rate}
+        )
         for tag, operations in _WAKES_ALL.items():
             for operation in operations:
                 self._crowded[operation] = self._with_waiters(tag, self._uncrowded[operation])
@@ -167,6 +172,12 @@ class ApplyCosts:
             if waiting and next(iter(waiting.values())).shared:
                 cost_us += 2 * self._wake(("locks", name), len(waiting))
         return cost_us
+
+    def _change_rate(self, operation: limit.Take) -> int:
+        found = self._find("limits", operation.name)
+        if found is None or (found.limit, found.per_ms) == (operation.limit, operation.per_ms):
+            return 0
+        return self._wake(("limits", operation.name), len(found.waiters))
 
     def _put(self, operation: queue.Put) -> int:
         count = len(operation.values) - 1

@@ -125,7 +125,7 @@ class Oracle:
         self.model.served = {
             (completion.session, completion.sequence): n for n, completion in enumerate(applied.completed)
         }
-        self.model.advance(now_ms)
+        self.model.advance(now_ms, applied)
         served = self._compare_effects(self.model.effects, applied.completed)
         for command, result in zip(commands, applied.results, strict=True):
             operation = command.operation
@@ -134,6 +134,7 @@ class Oracle:
             self._apply_command(command, result, ended)
             served += self._compare_effects(self.model.effects, applied.completed[served:])
         self._floor = None
+        self.model.deferral.check_version(self.cluster.version)
         if ended != applied.ended:
             raise Violation("machine", f"sessions {applied.ended} ended at index {index}, expected {ended}")
         if served < len(applied.completed):
@@ -193,13 +194,12 @@ class Oracle:
             return
         if isinstance(operation, CloseSession) and session in self.model.sessions:
             ended.append(session)
-        limit = (Code.LIMIT, result[1]) if result[0] == Code.LIMIT else None
         if result[0] == Code.READ_AGAIN:
             self.model.sent_to_read.add((session, sequence))
-        expected = self.model.apply(session, sequence, command.acked, operation, limit)
+        expected = self.model.apply(session, sequence, command.acked, operation, result)
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
-        if result[0] != Code.WAITING and session:
+        if result[0] not in (Code.WAITING, Code.BUSY) and session:
             self._record_result((session, sequence), operation, result)
 
     def _end_revoked_sessions(self) -> list[int]:

@@ -100,12 +100,20 @@ class Locks(ObjectKind):
     def end(self, ended: list[int], fences: set[Number]) -> None:
         self.grants = [held for held in self.grants if held.fence not in fences]
 
-    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> OperationResult | None:
+    def offers(self, wait: Wait) -> Iterable[bytes]:
+        assert isinstance(wait.operation, ops.Acquire)
+        free = self._free_for(wait.session, wait.sequence, wait.operation)
+        return free if len(free) >= wait.operation.count else ()
+
+    def _free_for(self, session_id: int, sequence: int, operation: ops.Acquire) -> list[bytes]:
         taken = {name for wait in self.waits_before(session_id, sequence) for name in _names_of(wait)}
         for held in self.grants:
             is_full = (name for name in held.names if self._count_holders(name) >= limits.HOLDERS_MAX)
             taken.update(is_full if held.shared and operation.shared else held.names)
-        free = [name for name in operation.names if name not in taken]
+        return [name for name in operation.names if name not in taken]
+
+    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> OperationResult | None:
+        free = self._free_for(session_id, sequence, operation)
         if len(free) >= operation.count:
             self.grants.append(Held(session_id, Number(), free[: operation.count], operation.shared))
             return Code.OK, [self.grants[-1].fence, self.grants[-1].names]

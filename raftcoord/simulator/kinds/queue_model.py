@@ -21,6 +21,7 @@ from raftcoord.protocol.versions import (
     LAST_DELIVERY_ALONE_SINCE,
     REPLACED_OPTIONS_SINCE,
     STABLE_ITEM_ORDER_SINCE,
+    TOKEN_WAIT_LIMITS_SINCE,
 )
 from raftcoord.simulator.kinds.queue_records import Delivery, Item, Queue, Readable
 from raftcoord.simulator.model import limits
@@ -187,6 +188,20 @@ class Queues(ObjectKind):
             and isinstance(wait.operation, ops.Put) == is_put
             for wait in self.waits_before(session_id, sequence)
         )
+
+    def offers(self, wait: Wait) -> Iterable[bytes]:
+        operation = wait.operation
+        for name in limits.names_in(operation):
+            queue = self.table[name]
+            if isinstance(operation, ops.Put):
+                can_serve = self._has_room(name, len(operation.values))
+            elif isinstance(operation, ops.Get):
+                can_serve = len(queue.deliverable) >= operation.count
+            else:
+                can_serve = bool(queue.deliverable) and self._has_room_for_claim(queue)
+            like = operation if isinstance(operation, ops.Put) else ops.Claim(name)
+            if can_serve and self._is_next(wait.session, wait.sequence, like):
+                yield name
 
     # Options.
 
@@ -509,7 +524,7 @@ class Queues(ObjectKind):
             return sorted(found, key=lambda one: -one[1].items[0].priority)
 
         if self.store.wait_of(session_id, sequence) is None:
-            rejection = self._admit_all(operation, waits=operation.wait and not ready())
+            rejection = self._admit_all(session_id, operation, waits=operation.wait and not ready())
             if rejection is not None:
                 return rejection
         count = operation.count if limits.may_hold(self.store, session_id, ops.CLAIMED_MAX) else 1
@@ -527,12 +542,16 @@ class Queues(ObjectKind):
                 break
         return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
 
-    def _admit_all(self, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
+    def _admit_all(self, session_id: int, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
         options = dict(zip(operation.names, operation.options, strict=False))
         for position, name in enumerate(operation.names):
             if (rejection := self._rejection(name, options.get(name), 1)) is not None:
                 return rejection[0], [*rejection[1][:2], position, *rejection[1][3:]]
-        operations = [operation, *(wait.operation for wait in self.waits())]
+        owner_of, is_shared = self.store.owner_of, self.store.version < TOKEN_WAIT_LIMITS_SINCE
+        counted = (
+            wait for wait in self.waits() if is_shared or owner_of(wait.session) == owner_of(session_id)
+        )
+        operations = [operation, *(wait.operation for wait in counted)]
         if (
             waits
             and sum(len(names) + 4 for names in map(limits.names_in, operations) if len(names) > 1)

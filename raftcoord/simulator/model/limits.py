@@ -11,12 +11,14 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.objects.limit.operations import Take
+from raftcoord.objects.queue.operations import Configure, Pause
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import CloseSession
+from raftcoord.protocol.versions import CONTAINMENT_SINCE
 
 if TYPE_CHECKING:
     from raftcoord.simulator.model.store import Model, ObjectKind, OperationResult
@@ -71,6 +73,11 @@ def rejection(
 
     `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
     """
+    is_containment = (
+        isinstance(operation, Pause | Configure) and operation.name in model.kinds["queue"].names()
+    )
+    if is_containment and model.version >= CONTAINMENT_SINCE:
+        return None
     if isinstance(operation, UseReserve):
         is_over_quota = model.fullness is QuotaState.OVERFULL
     else:
@@ -177,4 +184,4 @@ def _count_held(model: Model, session_id: int) -> int:
 
 
 def _count_waits(model: Model, session_id: int) -> int:
-    return sum(wait.session == session_id for wait in model.waits)
+    return sum(wait.session == session_id for wait in model.open_waits)

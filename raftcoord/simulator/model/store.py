@@ -18,13 +18,21 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
+from raftcoord.machine import Applied
+from raftcoord.machine.deadlines import lane_of
 from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
-from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, ITEM_FAILURES_SINCE
+from raftcoord.protocol.versions import (
+    BATCHED_CLEANUP_SINCE,
+    FAIR_EXPIRY_SINCE,
+    ITEM_FAILURES_SINCE,
+    SERVING_BUDGET_SINCE,
+)
 from raftcoord.simulator.model import limits
+from raftcoord.simulator.model.deferral import Deferral
 from raftcoord.simulator.model.quotas import QuotaModel
 
 OperationResult: TypeAlias = "tuple[Code, Any]"
@@ -227,6 +235,10 @@ class ObjectKind:
         """Return the sort key for serving waits: the priority, then a tiebreaker that precedes log order."""
         return self.wait_priority(wait), b""
 
+    def offers(self, wait: Wait) -> Iterable[bytes]:
+        """Return the objects from which a deferred wait could be served now. Has no side effects."""
+        return ()
+
     def on_written(self, operation: Operation[Any]) -> None:
         """Handle a successful write to an object of any kind."""
 
@@ -297,6 +309,7 @@ class Model:
         self.expired: set[int] = set()  # sessions that ended by expiry
         self.recorded_expiries: set[int] = set()  # the subset that a queue item's failure reports as expired
         self.waits: list[Wait] = []
+        self.deferral = Deferral(self)
         self.effects: list[tuple[Wait, OperationResult]] = []
         # the order in which the machine served this batch's waits
         self.served: dict[tuple[int, int], int] = {}
@@ -329,23 +342,23 @@ class Model:
         sequence: int,
         acked: Any,
         operation: Operation[Any],
-        limit: OperationResult | None = None,
+        actual: tuple[int, Any] | None = None,
     ) -> OperationResult:
         """Apply a command and return its expected result. `effects` then lists the waits that it completed.
 
-        `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
+        `actual` is the result of the real store. LIMIT and BUSY are accepted only if they are justified.
         """
         self.effects = []
         session = self.sessions.get(session_id)
         if session is None:
             return Code.SESSION_LOST, None
         self._confirm(session_id, session, acked)
-        result = self._apply_deduplicated(session_id, sequence, operation, limit)
+        result = self._apply_deduplicated(session_id, sequence, operation, actual or (Code.OK, None))
         self.serve_all()
         return result
 
     def _apply_deduplicated(
-        self, session_id: int, sequence: int, operation: Operation[Any], limit: OperationResult | None
+        self, session_id: int, sequence: int, operation: Operation[Any], actual: tuple[int, Any]
     ) -> OperationResult:
         session = self.sessions[session_id]
         if sequence in session.results:
@@ -356,14 +369,22 @@ class Model:
             return Code.STALE, None
         if limits.is_session_full(self, session_id, operation):
             return limits.SESSION_FULL
+        limit = (Code.LIMIT, actual[1]) if actual[0] == Code.LIMIT else None
         if limit == limits.READERS_FULL and self.is_read_only(session_id):
             return limit
+        if self.deferral.is_active:
+            if actual[0] == Code.BUSY:
+                return Code.BUSY, actual[1]
+            self.deferral.check_result(session_id, operation, actual)
+            if isinstance(operation, Cancel) and actual[1] == [Code.READ_AGAIN, None]:
+                self.sent_to_read.add((session_id, operation.target))
         rejection = limits.rejection(self, session_id, operation, limit)
         result = rejection or self.attempt(session_id, sequence, operation)
         if result is None:
             self.waits.append(Wait(session_id, sequence, operation))
             return WAITING
-        session.results[sequence] = result
+        if not isinstance(operation, CloseSession):
+            session.results[sequence] = result
         return result
 
     def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> OperationResult | None:
@@ -430,7 +451,7 @@ class Model:
         """Return the number of objects of each kind, and of sessions, waiters and stored results."""
         counts = {kind.tag: kind.count() for kind in self.kinds.values() if kind.has_objects}
         counts["sessions"] = len(self._all_sessions)
-        counts["waiters"] = len(self.waits)
+        counts["waiters"] = len(self.open_waits)
         counts["answers"] = sum(len(session.results) for session in self._all_sessions.values())
         return counts
 
@@ -453,25 +474,13 @@ class Model:
 
     # Time and session cleanup.
 
-    def advance(self, now_ms: int) -> None:
+    def advance(self, now_ms: int, applied: Applied | None = None) -> None:
         """Start a batch at `now_ms`: apply due expiries and cleanup. `effects` lists the completed waits."""
         self.effects = []
         self.now_ms = max(self.now_ms, now_ms)
-        most = EXPIRIES_PER_BATCH_MAX
-        if self.version >= BATCHED_CLEANUP_SINCE:
-            most = min(most, RELEASED_PER_BATCH_MAX)
-        for _ in range(most):
-            due = sorted(
-                (deadline, number, name, prefix)
-                for prefix, kind in self.kinds.items()
-                for deadline, number, name in kind.deadlines()
-                if deadline <= self.now_ms
-            )
-            if not due:
-                break
-            _, _, name, prefix = due[0]
-            self.kinds[prefix].expire(name)
-            self.serve_all()
+        self.deferral.begin_batch(applied or Applied())
+        self._prune()
+        self._expire_due()
         budget = self.release_budget = self.wait_budget = (
             RELEASED_PER_BATCH_MAX if self.version >= BATCHED_CLEANUP_SINCE else 2**63
         )
@@ -480,8 +489,37 @@ class Model:
         self._clean_up_sessions(sorted(self.ending)[:budget])
         self.release_budget = self.wait_budget = budget
 
+    def _expire_due(self) -> None:
+        """Fire timers in order. Since version 7, the lanes share the second half of the budget."""
+        most = EXPIRIES_PER_BATCH_MAX
+        if self.version >= BATCHED_CLEANUP_SINCE:
+            most = min(most, RELEASED_PER_BATCH_MAX)
+        most -= self._fire(None, most // 2 if self.version >= FAIR_EXPIRY_SINCE else most)
+        while lanes := list(dict.fromkeys(lane_of("", name) for name, _ in self._due(None)))[:most]:
+            most -= sum(self._fire(lane, most // len(lanes)) for lane in lanes)
+
+    def _due(self, lane: int | None) -> list[tuple[bytes, str]]:
+        due = sorted(
+            (deadline, number, name, prefix)
+            for prefix, kind in self.kinds.items()
+            for deadline, number, name in kind.deadlines()
+            if deadline <= self.now_ms and lane in (None, lane_of("", name))
+        )
+        return [(name, prefix) for _, _, name, prefix in due]
+
+    def _fire(self, lane: int | None, most: int) -> int:
+        for count in range(most):
+            if not (due := self._due(lane)):
+                return count
+            name, prefix = due[0]
+            self.kinds[prefix].expire(name)
+            self.serve_all()
+        return most
+
     def next_deadline_ms(self) -> int | None:
         """Return the time of the next timed change, or None."""
+        if self.deferral.is_active:
+            return 0
         return min((due[0] for kind in self.kinds.values() for due in kind.deadlines()), default=None)
 
     def expire(self, session_ids: list[int]) -> None:
@@ -502,13 +540,16 @@ class Model:
         """Within the batch's budget, drop the sessions' waits, then the grants of sessions without waits."""
         for session_id in ended:
             waits = sorted(
-                (wait for wait in self.waits if wait.session == session_id), key=lambda w: w.sequence
+                (wait for wait in self.open_waits if wait.session == session_id), key=lambda w: w.sequence
             )
-            for wait in waits[: self.wait_budget]:
+            for wait in takewhile(lambda _: self.wait_budget > 0, waits):
                 self._abandon_wait(wait)
-                self.wait_budget -= 1
+                is_weighted = self.version >= SERVING_BUDGET_SINCE
+                self.wait_budget -= 1 + (len(limits.names_in(wait.operation)) // 32 if is_weighted else 0)
         gone = [
-            session_id for session_id in ended if not any(wait.session == session_id for wait in self.waits)
+            session_id
+            for session_id in ended
+            if not any(wait.session == session_id for wait in self.open_waits)
         ]
         for session_id in gone:
             del self.ending[session_id]
@@ -544,29 +585,45 @@ class Model:
 
     # Waits.
 
+    @property
+    def open_waits(self) -> list[Wait]:
+        """The waits in a wait queue, and the woken waits whose result is not delivered yet."""
+        return [*self.waits, *self.deferral.woken]
+
     def wait_of(self, session_id: int, sequence: int) -> Wait | None:
         """Return the wait with this session and sequence, or None."""
-        return next((w for w in self.waits if (w.session, w.sequence) == (session_id, sequence)), None)
+        return next((w for w in self.open_waits if (w.session, w.sequence) == (session_id, sequence)), None)
 
     def finish(self, wait: Wait, result: OperationResult) -> None:
-        """Complete a wait with its final result."""
+        """Remove a wait from its wait queue with its final result."""
         self.waits.remove(wait)
+        if self.deferral.defers_result(wait):
+            self.deferral.woken[wait] = result
+        else:
+            self.deliver(wait, result)
+
+    def deliver(self, wait: Wait, result: OperationResult) -> None:
+        """Complete a wait that has left its wait queue."""
         session = self._all_sessions[wait.session]
         session.results[wait.sequence] = result
         session.completed_waits.append(wait.sequence)
         self.effects.append((wait, result))
 
     def _abandon_wait(self, wait: Wait) -> None:
-        self.waits.remove(wait)
-        self.kinds[wait.kind].on_wait_abandoned(wait)
+        if self.deferral.woken.pop(wait, None) is None:
+            self.waits.remove(wait)
+            self.kinds[wait.kind].on_wait_abandoned(wait)
 
     def serve_all(self) -> None:
         """Serve waits until no more can be served."""
-        while any(map(self._serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].rank(wait)))):
+        while any(map(self.serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].rank(wait)))):
             pass
         self._prune()
 
-    def _serve(self, wait: Wait) -> bool:
+    def serve(self, wait: Wait) -> bool:
+        """Finish a wait if that is possible, and return whether it was."""
+        if self.deferral.defers_grant(wait):
+            return False
         result = self.attempt(wait.session, wait.sequence, wait.operation)
         if result is not None:
             self.finish(wait, result)
@@ -588,6 +645,9 @@ class Model:
     def do_cancel(self, session_id: int, sequence: int, operation: Cancel) -> OperationResult:
         session, target = self.sessions[session_id], operation.target
         wait = self.wait_of(session_id, target)
+        if wait is not None and wait in self.deferral.woken:
+            session.results[target] = self.deferral.take_result(wait)
+            session.completed_waits.append(target)
         if target in session.results:
             return Code.OK, list(session.results[target])
         if wait is not None:

@@ -33,6 +33,7 @@ from raftcoord.machine import (
     table,
     wait_queue,
 )
+from raftcoord.machine import serving as serving_budget
 from raftcoord.members import address_book
 from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
@@ -90,7 +91,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     "addresses_told": Bound(address_book, "TOLD_MAX", (2,)),
     "replayed_commands": Bound(compaction, "REPLAYED_COMMANDS_MAX", (1, 20)),
     "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry per slice
-    "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),
+    "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2, 3), (model,)),
+    "served_per_batch": Bound(serving_budget, "SERVED_PER_BATCH_MAX", (0, 1, 2)),
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
     "readers_room_bytes": Bound(reader_quota, "ROOM_BYTES_MIN", (1, 5000)),

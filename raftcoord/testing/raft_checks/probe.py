@@ -510,6 +510,7 @@ def state_of(machine: Machine) -> list[Any]:
         sorted(context.metadata.items()),
     ]
     values += [context.deadlines.all(), context.delays.all(), sorted(machine._by_nonce.items())]
+    values += [record.fields() for record in context.serving.snapshot_objects()]
     for session in context.sessions.values():
         values += [session.fields(), sorted(session.holds), sorted(session.waits)]
     for kind in machine._kinds:
@@ -527,7 +528,8 @@ def size_of_store(machine: Machine) -> int:
         *machine.tokens.snapshot_objects(),
         *(item for kind in machine._kinds for item in kind.snapshot_objects()),
     ]
-    return sum(size_of_stored(item.fields()) for item in stored)
+    woken_bytes = sum(waiter.size_bytes for waiter in machine._context.serving.woken)
+    return woken_bytes + sum(size_of_stored(item.fields()) for item in stored)
 
 
 def _wait_queues_of(item: Any) -> Iterator[OrderedDict[Any, Any]]:

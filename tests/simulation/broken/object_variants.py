@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.deadlines import Deadlines
+from raftcoord.machine.deadlines import Deadlines, lane_of
 from raftcoord.machine.object_kind import ObjectView
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.sorted_list import SortedList
@@ -173,7 +173,9 @@ def ttl_by_local_clock() -> Iterator[None]:
 def expired_by_local_clock() -> Iterator[None]:
     """Deadlines expire slightly early, depending on the clock of the replica that applies the entry."""
     take_due = Deadlines.pop_due
-    with patched(Deadlines, pop_due=lambda self, now_ms: take_due(self, now_ms + _local_ms() % 50)):
+    with patched(
+        Deadlines, pop_due=lambda self, now_ms, lane: take_due(self, now_ms + _local_ms() % 50, lane)
+    ):
         yield
 
 
@@ -284,7 +286,7 @@ def replaced_deadlines_stay() -> Iterator[None]:
         previous = self._shard_of(name).get((kind.tag, name))
         set_deadline(self, kind, name, deadline_ms, number)
         if previous is not None:
-            self._entries.add(previous)
+            self._insert(previous, lane_of(kind.tag, name))
 
     with patched(Deadlines, set=broken):
         yield

@@ -17,6 +17,7 @@ PACKAGE = Path(raftcoord.__file__).parent
 
 # Add a line for each new text. Never change an existing line.
 TEXTS = {
+    "BUSY: earlier calls on this object are still being served",
     "LIMIT: too many sessions",
     "LIMIT: too many unconfirmed sequences in this session",
     "LIMIT: too many objects of this kind",

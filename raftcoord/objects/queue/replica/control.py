@@ -6,7 +6,7 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS
 from raftcoord.machine.outcome import DONE, OK, Result
@@ -37,7 +37,8 @@ from raftcoord.objects.queue.replica.items import (
 )
 from raftcoord.objects.queue.replica.queue import DELAYED_PRIORITY, Queue
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.versions import REPLACED_OPTIONS_SINCE
+from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.versions import CONTAINMENT_SINCE, REPLACED_OPTIONS_SINCE
 
 REPLACED_MAX: Final = 16  # replaced option values that a queue remembers
 _CLOSED: Final[Result] = (int(Code.CLOSED), None)
@@ -45,6 +46,11 @@ _CLOSED: Final[Result] = (int(Code.CLOSED), None)
 
 class QueueControl(QueueDeliveries):
     """Applies the operations of an operator."""
+
+    def is_exempt_from_quota(self, operation: Operation[Any]) -> bool:
+        if not isinstance(operation, Pause | Configure):
+            return False
+        return operation.name in self.table and self.context.version >= CONTAINMENT_SINCE
 
     def _configure(self, session: Session, sequence: int, operation: Configure) -> Result:
         if operation.name not in self.table and self.is_full:
@@ -165,7 +171,8 @@ class QueueControl(QueueDeliveries):
                 self._groups.dequeue(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
             )
             self.context.complete_wait(wait_queue, waiter, *_CLOSED)
-        self.end_waits(queue.putters, _CLOSED)
+        for waiter in list_waiters(queue.putters):
+            self.context.complete_wait(queue.putters, waiter, *_CLOSED)
         self.drop(queue.name)
         self.context.deadlines.clear(self, queue.name)
         self.context.delays.clear(self, queue.name)

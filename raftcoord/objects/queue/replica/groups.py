@@ -9,7 +9,8 @@ Invariants:
   2. If a command changes several queues, the older of two waits that share a wait queue is served first, and
      the younger chooses among everything that is left. Putters are served, in order of queue name, when no
      getter can be.
-  3. `slots_used` is bounded, because a single command may complete all of these waits.
+  3. `slots_used` is bounded, because a single command may complete all of these waits. Since cluster
+     version 7, the bound applies to each token.
   4. Since cluster version 4, an item on its last delivery is a batch of its own. A crash counts against every
      item of a batch, so a poison item would otherwise get the others dropped with it. Since version 5, a
      first delivery is exempt: nothing suggests that the item is poison.
@@ -18,6 +19,7 @@ Invariants:
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterable
 from itertools import zip_longest
 from typing import Any, Final, Protocol
@@ -36,9 +38,13 @@ from raftcoord.objects.queue.replica.items import Claim, deliveries_of
 from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
-from raftcoord.protocol.versions import FIRST_DELIVERY_BATCHED_SINCE, LAST_DELIVERY_ALONE_SINCE
+from raftcoord.protocol.versions import (
+    FIRST_DELIVERY_BATCHED_SINCE,
+    LAST_DELIVERY_ALONE_SINCE,
+    TOKEN_WAIT_LIMITS_SINCE,
+)
 
-PLACES_MAX: Final = 12_000  # total `slot_cost` of all multi-queue waits
+PLACES_MAX: Final = 12_000  # total `slot_cost` of multi-queue waits (invariant 3)
 _WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # a [session, sequence] reference in a queue other than the first
 _TOO_MANY_GROUP_WAITS: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
@@ -68,7 +74,7 @@ class Groups:
     """Applies `ClaimMany`, and serves the waiters of all queues while any multi-queue wait exists.
 
     Attributes:
-        slots_used: the total `slot_cost` of the current waits; at most `PLACES_MAX`.
+        slots_used: the total `slot_cost` of the current waits.
         changed: the queues that the current command has changed and `serve` has yet to process.
     """
 
@@ -78,6 +84,7 @@ class Groups:
         self._context = kind.context
         self._table = kind.table
         self.slots_used = 0
+        self._slots_by_token: Counter[str] = Counter()
         self.changed: dict[Queue, None] = {}
         self._to_serve: list[Queue] = []
         self._to_restore: list[tuple[Waiters, tuple[int, int]]] = []
@@ -125,9 +132,16 @@ class Groups:
                 return rejection[0], [*rejection[1][:2], index, *rejection[1][3:]]
         if waits and not all(queue is None or self._context.can_enqueue(queue.getters) for queue in existing):
             return TOO_MANY_WAITERS
-        return (
-            _TOO_MANY_GROUP_WAITS if waits and self.slots_used + slot_cost(operation) > PLACES_MAX else None
-        )
+        return _TOO_MANY_GROUP_WAITS if waits and slot_cost(operation) > self._free_slots(session) else None
+
+    def _free_slots(self, session: Session) -> int:
+        is_per_token = self._context.version >= TOKEN_WAIT_LIMITS_SINCE
+        return PLACES_MAX - (self._slots_by_token[session.token] if is_per_token else self.slots_used)
+
+    def _count_slots(self, waiter: Waiter, sign: int) -> None:
+        if slots := sign * slot_cost(waiter.operation):
+            self.slots_used += slots
+            self._slots_by_token[self._context.sessions[waiter.session].token] += slots
 
     def grant_claim(
         self, ready: list[tuple[int, Queue]], session: Session, sequence: int, operation: ClaimMany
@@ -178,7 +192,7 @@ class Groups:
         for queue in others:
             queue.getters[key] = waiter
             self._context.grow(queue, _WAITER_REF_BYTES)
-        self.slots_used += slot_cost(operation)
+        self._count_slots(waiter, 1)
         return WAITING
 
     def dequeue(self, waiter: Waiter) -> Waiters:
@@ -190,7 +204,7 @@ class Groups:
             self._mark_changed(queue)
             del queue.getters[key]
             self._context.grow(queue, -_WAITER_REF_BYTES)
-        self.slots_used -= slot_cost(waiter.operation)
+        self._count_slots(waiter, -1)
         self._mark_changed(first)
         return first.getters
 
@@ -219,13 +233,18 @@ class Groups:
                 queue = self._table[heapq.heappop(with_putters)]
                 if queues.serve_putter(queue):
                     stack.append(queue)
-            elif queues.can_serve_getter(stack[-1]):
+            elif queues.can_serve_getter(stack[-1]) and not self._defers_getter(stack[-1]):
                 self._serve_first(stack[-1])
             elif (queue := stack.pop()).putters:
                 heapq.heappush(with_putters, queue.name)
         changed, self.changed = self.changed, {}
         for queue in changed:
             queues.drop_or_mark_idle(queue)
+
+    def _defers_getter(self, queue: Queue) -> bool:
+        # Served now, the getter would miss what its other queues have left after their deferred waiters.
+        related = getattr(queue.first_getter.operation, "names", ())
+        return self._context.serving.defers(self._kind, queue.name, related)
 
     def _serve_first(self, queue: Queue) -> None:
         """Serve a queue's first getter, unless older waiters in its other queues go first (invariant 2)."""
@@ -246,6 +265,7 @@ class Groups:
         if not blocked:
             session = self._context.sessions[waiter.session]
             claimed_items = self.grant_claim(ready, session, waiter.sequence, operation)
+            self._context.serving.budget -= len(claimed_items) + len(operation.names) // 2
             self._context.complete_wait(self.dequeue(waiter), waiter, OK, claimed_items)
 
     # Snapshots.
@@ -264,5 +284,6 @@ class Groups:
         """Replace the references left by `restore_getters` with their waiters, and recount the slots."""
         for getters, (session, sequence) in self._to_restore:
             getters[session, sequence] = self._context.sessions[session].waits[sequence]
-        waits = {getters[key] for getters, key in self._to_restore}
-        self.slots_used, self._to_restore = sum(slot_cost(waiter.operation) for waiter in waits), []
+        for waiter in {getters[key] for getters, key in self._to_restore}:
+            self._count_slots(waiter, 1)
+        self._to_restore = []

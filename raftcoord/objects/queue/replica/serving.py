@@ -6,6 +6,7 @@ Invariants:
   3. A getter waiting for items and a putter waiting for capacity never wait for each other, only for delayed
      items or for the end of a pause (see `Queue.has_room`).
   4. `drop_or_mark_idle` follows every change that can start or end a queue's use.
+  5. A queue whose first getter or putter could be served is deferred (`machine/serving.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, Final
 from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.wait_queue import Waiter, Waiters
+from raftcoord.machine.wait_queue import Waiter
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.operations import (
     ClaimExplained,
@@ -40,6 +41,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX, RESULT_BYTES_MAX
 
 TOO_LARGE: Final[Result] = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
+_LOANED_PER_ITEM: Final = 4  # in the serving budget, this many loaned items count like one claim
 
 
 class QueueServing(QueueStorage):
@@ -125,13 +127,6 @@ class QueueServing(QueueStorage):
 
     # Waiters.
 
-    def _reject_oversized_wait(self, queue: Queue, waiters: Waiters, waiter: Waiter, count: int) -> bool:
-        """Fail a wait whose `count` exceeds a since-reduced `maxsize`. Return whether it was failed."""
-        if not 0 < queue.maxsize < count:
-            return False
-        self.context.complete_wait(waiters, waiter, *admission.EXCEEDS_MAXSIZE)
-        return True
-
     def can_serve_getter(self, queue: Queue) -> bool:
         """Whether the first getter's wait can complete now, with items or with an error."""
         if not queue.getters:
@@ -152,10 +147,13 @@ class QueueServing(QueueStorage):
             payload = self._claim_result(queue, session, waiter.sequence, operation)
         elif isinstance(operation, ClaimMany):
             payload = self._groups.grant_claim([(0, queue)], session, waiter.sequence, operation)
+            self.context.serving.budget -= len(payload) - 1
         else:
             assert isinstance(operation, Get)
-            if self._reject_oversized_wait(queue, queue.getters, waiter, operation.count):
+            if 0 < queue.maxsize < operation.count:  # `maxsize` was reduced during the wait
+                self.context.complete_wait(queue.getters, waiter, *admission.EXCEEDS_MAXSIZE)
                 return
+            self.context.serving.budget -= operation.count // _LOANED_PER_ITEM
             if not queue.fits_in_result(operation.count):
                 self.context.complete_wait(queue.getters, waiter, *TOO_LARGE)
                 return
@@ -171,15 +169,13 @@ class QueueServing(QueueStorage):
         operation = waiter.operation
         assert isinstance(operation, Put)
         count = len(operation.values)
-        if self._reject_oversized_wait(queue, queue.putters, waiter, count):
-            return True
-        dedup_result = admission.check_key(queue, operation)
-        if dedup_result is not None:
-            self.context.complete_wait(queue.putters, waiter, *dedup_result)
-            return True
-        if not queue.has_room(count):
+        result = (
+            admission.EXCEEDS_MAXSIZE if 0 < queue.maxsize < count else admission.check_key(queue, operation)
+        )
+        if (result is None and not queue.has_room(count)) or self.context.serving.defers(self, queue.name):
             return False
-        self.context.complete_wait(queue.putters, waiter, OK, self._accept(queue, operation))
+        self.context.serving.budget -= count - 1
+        self.context.complete_wait(queue.putters, waiter, *result or (OK, self._accept(queue, operation)))
         return True
 
     def _serve_and_drop(self, queue: Queue) -> None:
@@ -193,7 +189,7 @@ class QueueServing(QueueStorage):
             groups.serve()
         else:
             while queue.getters or queue.putters:
-                if self.can_serve_getter(queue):
+                if self.can_serve_getter(queue) and not self.context.serving.defers(self, queue.name):
                     self.serve_getter(queue)
                 elif not self.serve_putter(queue):
                     break
@@ -220,6 +216,9 @@ class QueueServing(QueueStorage):
         if queue is not None:
             self.context.touch(queue)
             self._serve_and_drop(queue)
+
+    def resume(self, name: bytes) -> None:
+        self.serve(name)
 
     def remove_waiter(self, waiter: Waiter) -> None:
         queue = self.table[waiter.name]

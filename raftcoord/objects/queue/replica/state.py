@@ -75,6 +75,7 @@ from raftcoord.objects.queue.replica.listing import list_claims, list_page
 from raftcoord.objects.queue.replica.queue import DedupKeys, Queue
 from raftcoord.objects.queue.replica.serving import TOO_LARGE
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation
 
 _EMPTY: Result = (int(Code.EMPTY), None)
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
@@ -178,6 +179,23 @@ class Queues(QueueControl):
         if not operation.wait:
             return _EMPTY
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
+
+    def must_retry(self, operation: Operation[Any]) -> bool:
+        is_deferred = self.context.serving.is_deferred
+        match operation:
+            case Get(count=count, wait=wait):
+                return (count == ALL or not wait) and is_deferred(self, operation.name)
+            case ClaimItem(wait=False) | Clear() | CancelItem() | Reschedule() | Close():
+                return is_deferred(self, operation.name)
+            case Move():
+                return is_deferred(self, operation.name, operation.target)
+            case Put(wait=False) if is_deferred(self, operation.name):
+                return admission.may_be_full(self.table.get(operation.name), operation)
+            case ClaimMany() if is_deferred(self, *operation.names):
+                # A claim from another queue could pass over a higher priority in the deferred queue.
+                queues = filter(None, map(self.table.get, operation.names))
+                return not operation.wait or any(self.can_claim(one) and not one.getters for one in queues)
+        return False
 
     def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
         if isinstance(change, Ack):
