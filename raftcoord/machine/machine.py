@@ -472,6 +472,7 @@ class Machine:
         self._context.reader_quota.recount(self._context.sessions.values(), self._is_read_only)
 
     def _close_session(self, session: Session, sequence: int, operation: CloseSession) -> Result:
+        self._context.account_results(session)  # with many waits, the session outlives this command
         self._end_sessions([session])
         return _SESSION_CLOSED
 

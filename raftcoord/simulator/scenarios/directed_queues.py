@@ -1,4 +1,4 @@
-"""The directed scenarios for dead letters and job controls. `directed.py` registers them."""
+"""The directed scenarios for dead letters, job controls and crowds. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftcoord.simulator.kinds.queue import TIMED
 from raftcoord.simulator.scenarios.directed_clients import QUICK
+from raftcoord.simulator.scenarios.rare_cases import with_upgrade
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
 from raftcoord.testing.world.scheduler import seeded_rng
 
@@ -28,6 +29,31 @@ _CONTROLS = {
     "queue_status": 2,
     "replace_time_limit": 1,
 }
+_CROWDS = (
+    ("q1", {"take": 6, "take_batch": 2, "put_many": 4, "drain": 2}),
+    ("bounded3", {"put": 5, "put_many": 1, "take": 2, "take_batch": 2, "drain": 2}),
+    ("work2", {"put_much_work": 3, "claim_ack": 6, "claim_nack": 2}),
+    ("l1", {"read_lock": 5, "write_lock": 1}),
+    ("e1", {"event_wait": 6, "event_set": 1, "event_clear": 2}),
+)
+
+
+def crowds(seed: int) -> Scenario:
+    """Many calls wait for one object, and serving them spans entries, snapshots, failovers and upgrades."""
+    rng = seeded_rng(seed, "crowds")
+    name, weights = rng.choice(_CROWDS)
+    base = _with_crashes(seed, rng, name, weights, (0, 20))
+
+    def thread(steps: tuple[Step, ...]) -> tuple[Step, ...]:
+        return tuple(replace(step, timeout_ms=rng.choice((0, 20, 300, 300))) for step in steps)
+
+    tuning = {"served_per_batch": rng.choice((0, 0, 1))}
+    scenario = replace(
+        base,
+        settings=replace(base.settings, latency_ms=4, snapshot_log_entries=7, tuning=tuning),
+        clients=tuple(replace(plan, threads=tuple(map(thread, plan.threads * 2))) for plan in base.clients),
+    )
+    return with_upgrade(scenario) if rng.random() < 0.5 else scenario
 
 
 def dead_letters(seed: int) -> Scenario:
