@@ -6,6 +6,7 @@ a call. Steps are measured in CPU time, which other processes do not affect.
 `python -m benchmarks.scenarios.longest_step variable store` measures only the requests for those kinds of
 object. Measuring all requests takes minutes; `python -m benchmarks.scenarios.longest_step work` skips them.
 With `windows` as the first argument, it measures only full client windows of requests (`windows.py`).
+With `crowds`, it measures only the commands that unblock many waiters (`crowds.py`).
 
 Invariants:
   1. The log is not empty when the work starts, because log compaction is part of every snapshot.
@@ -29,6 +30,7 @@ from benchmarks.harness.admin_actions import TIMEOUT_S, Operator
 from benchmarks.harness.figures import Figure
 from benchmarks.scenarios import windows
 from benchmarks.scenarios.big_state import VARIABLES
+from benchmarks.scenarios.crowds import Crowd, crowds
 from benchmarks.scenarios.requests import worst
 from raftcoord import aio
 from raftcoord.backup.restore import bootstrap_from_state
@@ -93,7 +95,7 @@ def _fill(data_dir: Path, variables: int) -> None:
 def _batches_ms(machine: Machine, now_ms: int, *first: Command[Any]) -> list[float]:
     """Apply batches until nothing is due, and return their durations in ms, longest first."""
     steps, commands = [], list(first)
-    while commands or machine.next_deadline_ms() is not None:
+    while commands or machine.next_deadline_ms() in range(now_ms + 1):
         began = time.thread_time()
         machine.apply(now_ms, commands)
         steps.append(1000 * (time.thread_time() - began))
@@ -115,6 +117,17 @@ def _serve_groups() -> list[float]:
     count = PLACES_MAX // slot_cost(wait(0))
     machine, session = _filled(count, wait)
     return _batches_ms(machine, 0, Command(session, count + 1, 0, Put(b"q", [VALUE] * count)))
+
+
+def _serve_crowd(crowd: Crowd) -> list[float]:
+    count = len(crowd.before)
+    machine, session = _filled(count, crowd.before.__getitem__)
+    waiter_count = machine.waiter_count
+    gc.collect()
+    steps = _batches_ms(machine, 1, Command(session, count + 1, count, crowd.command))
+    if machine.waiter_count or not waiter_count:
+        raise RuntimeError(f"{crowd.what}: {machine.waiter_count} of {waiter_count} waiters were not served")
+    return steps
 
 
 def _expire_items() -> list[float]:
@@ -214,11 +227,13 @@ def main() -> None:
         if not kinds[1:]:
             report.save_and_announce(figures, "windows")
         return
-    figures = [] if kinds == ["work"] else [*_longest_requests(kinds), *_longest_windows(kinds)]
+    figures = [] if kinds in (["work"], ["crowds"]) else [*_longest_requests(kinds), *_longest_windows(kinds)]
     has_work = kinds in ([], ["work"])
     if has_work or "queue" in kinds:
         figures.append(_longest("one put that serves all claims waiting on 256 queues", _serve_groups()))
         figures.append(_longest("expiry of 40,000 items at once", _expire_items()))
+    if has_work or kinds == ["crowds"]:
+        figures += [_longest(crowd.what, _serve_crowd(crowd)) for crowd in crowds()]
     if not has_work:
         return
     figures.append(_longest("ending a session with 40,000 pending waits", _end_waits()))

@@ -11,8 +11,10 @@ import msgspec
 import pytest
 
 from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.permissions import ALL_PERMISSIONS, Permissions
 from raftcoord.protocol.sessions import SESSION_TTL_MS_MIN, CloseSession, ExpireSessions, InSession
 from raftcoord.protocol.values import pack_value
@@ -167,3 +169,16 @@ async def test_relaying_requires_cluster_version_6(tmp_path: Path) -> None:
     async with serving_three(tmp_path, (older,) * 3) as servers:
         client = await RawClient.with_session(leader_of(servers), nonce=NONCE)
         assert (await relay(client, client.session, [2, 0, ADD]))[0] == Code.UPGRADE_NEEDED
+
+
+async def test_relayed_write_behind_deferred_waiters_can_be_retried(server, monkeypatch) -> None:
+    monkeypatch.setattr("raftcoord.machine.serving.SERVED_PER_BATCH_MAX", 0)
+    owner = await RawClient.with_session(server, nonce=NONCE)
+    gateway = await RawClient.with_session(server)
+    await owner.ask([1, 0, queue.Get(NAME, 1)])
+    get = [3, 0, queue.Get(NAME, 1, wait=False)]
+    relayed = [1, 0, InSession(owner.session, NONCE, encode(get))]
+    gateway.send_bytes(encode_frame([2, 0, queue.Put(NAME, [VALUE, b"\x02"])]) + encode_frame(relayed))
+    assert [(await gateway.receive())[1] for _ in range(2)] == [Code.OK, Code.BUSY]
+    assert await owner.receive() == [1, Code.OK, [VALUE]]  # from an entry that the leader adds
+    assert (await relay(gateway, owner.session, get))[1][:2] == [Code.OK, [b"\x02"]]
