@@ -208,6 +208,15 @@ groups:
           description: >-
             `raftcoord schedule ls` shows the cause: a full queue, a full store or a removed token. If it shows none,
             check the leader's log.
+      - alert: RaftcoordConnectionsNearLimit
+        expr: raftcoord_connections_used_ratio >= 0.9
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses at least 90% of its client connection limit."
+          description: >-
+            `raftcoord status` names the token with the most connections. Close leaked clients, or raise
+            `connections_max` and the limit on open files.
       - alert: RaftcoordClientsRefused
         expr: increase(raftcoord_refusals_total[15m]) > 0
         labels: {severity: warning}

@@ -62,7 +62,7 @@ def _sum_rows(rows: Iterable[Usage]) -> tuple[Usage, ...]:
     totals: dict[tuple[str, str], Usage] = {}
     for row in rows:
         total = totals.setdefault((row.token, row.client), Usage(row.token, row.client))
-        for figure in _FIGURES:
+        for figure in (*_FIGURES, "denied_per_s"):
             setattr(total, figure, getattr(total, figure) + getattr(row, figure))
     return tuple(sorted(totals.values(), key=lambda row: (-row.busy_share, row.token, row.client)))
 

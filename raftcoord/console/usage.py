@@ -58,8 +58,9 @@ def token_text(token: str) -> str:
 
 
 def load_cells(row: Usage) -> tuple[str, str]:
-    """Format the busy time, as a percentage of one core, and the request rate."""
-    return f"{100 * row.busy_share:.1f} %", f"{row.requests_per_s:,.0f}"
+    """Format the busy time, as a percentage of one core, and the request rate with its denied part."""
+    denied = f" ({row.denied_per_s:,.0f} denied)" if round(row.denied_per_s) else ""
+    return f"{100 * row.busy_share:.1f} %", f"{row.requests_per_s:,.0f}{denied}"
 
 
 def prefix_cells(row: PrefixUsage) -> tuple[str, ...]:

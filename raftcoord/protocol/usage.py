@@ -17,7 +17,9 @@ class Usage(msgspec.Struct, gc=False):
     Attributes:
         token: the token's name; empty for clients without a token.
         client: the client's name, as the client reported it, and its host; empty in a token's row.
+            Timers and schedules have a label in parentheses.
         busy_share: busy seconds per second. Like `requests_per_s`, it is a moving average.
+        denied_per_s: the part of `requests_per_s` that lacked a permission; absent before release 0.7.0.
     """
 
     token: str
@@ -26,6 +28,7 @@ class Usage(msgspec.Struct, gc=False):
     busy_s: float = 0.0
     requests_per_s: float = 0.0
     busy_share: float = 0.0
+    denied_per_s: float = 0.0
 
 
 class UsageReport(msgspec.Struct, frozen=True):

@@ -54,6 +54,7 @@ from raftcoord.server.leader.service import LeaderService
 from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.leader.slow_disk_transfer import SlowDiskTransfer
 from raftcoord.server.leader.timekeeper import Timekeeper
+from raftcoord.server.leader.timer_usage import TimerUsage
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import Connection, ConnectionState, refuse
 from raftcoord.server.net.connection_table import Connections
@@ -125,6 +126,7 @@ class Frontend:
         )
         self.session_expirer = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
         self.object_expirer = self._make_object_expirer()
+        self._timer_usage = TimerUsage(machine)
         self._agreed_clock = self._make_agreed_clock(clock)
         self._timekeeper = self._make_timekeeper(clock)
         self.scheduler = self._make_scheduler(clock)
@@ -437,6 +439,10 @@ class Frontend:
             if entry is not None and entry.connection is not None:
                 entry.connection.busy_s += cost_us / 1e6
         self.batcher.cost_us_by_session.clear()
+        for token, busy_s in self.scheduler.busy_s_by_token.items():
+            usage.charge(token, "(schedules)", busy_s)
+        self.scheduler.busy_s_by_token.clear()
+        self._timer_usage.charge(usage)
         tokens = self._machine.tokens.table
         usage.refresh(
             now,
@@ -449,6 +455,8 @@ class Frontend:
         for applied, _ in events.applied:
             for view in applied.opened:
                 self.session_expirer.on_opened(view)
+            if applied.timers:
+                self._timer_usage.count(applied.timers)
         for applied, batch in events.applied:
             if batch is not None:
                 self.batcher.deliver_results(batch, applied.results)

@@ -234,6 +234,7 @@ class ReplicaServer:
             audit_error=audit_log_error(),
             unrepaired=status.unrepaired,
             has_lost_log_end=status.has_lost_log_end,
+            connections=self.frontend.connections.limit_usage(),
         )
 
     def _since_backup_s(self) -> float | None:

@@ -7,7 +7,11 @@ import { isShown } from "./route.js";
 import { numeric, sortable } from "./table.js";
 
 const named = (title, key, kind) => ({ title, cell: (row) => written(row[key]), sort: (row) => row[key], kind });
-const LOAD = [numeric("Busy time", (row) => row.busy_share, percent), numeric("Requests/s", (row) => row.requests_per_s, number)];
+const LOAD = [
+  numeric("Busy time", (row) => row.busy_share, percent),
+  numeric("Requests/s", (row) => row.requests_per_s, number),
+  numeric("Denied/s", (row) => row.denied_per_s, number),
+];
 
 function stateOf(row) {
   if (row.state !== "ok") return badge("bad", row.state);

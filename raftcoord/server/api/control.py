@@ -322,6 +322,7 @@ class Control:
         self._authorizer.audit.record_denial(
             connection.principal, connection.peer, request_name, missing.option
         )
+        connection.denied_count += 1
         connection.respond(request_id, Code.DENIED, missing.message(connection.principal))
 
     def _handle_admin_request(

@@ -116,6 +116,7 @@ class Requests:
             connection.principal, connection.peer, name_of(operation), missing.option
         )
         self._metrics.operations[operation, int(Code.DENIED)] += 1
+        connection.denied_count += 1
         connection.respond(request.sequence, Code.DENIED, missing.message(connection.principal))
 
     def _propose(self, connection: Connection, request: ReceivedRequest[Any]) -> None:

@@ -167,6 +167,7 @@ class Reads:
         if self._machine.token_of(request.acked) != connection.principal:
             self._redirect_to_leader(connection, request)
         elif self._authorizer.missing_permission(connection.principal, request.operation) is not None:
+            connection.denied_count += 1
             connection.respond(
                 request.sequence, Code.DENIED, "denied by this follower, which may lag: ask the leader"
             )

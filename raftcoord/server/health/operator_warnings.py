@@ -1,4 +1,4 @@
-"""Warnings that need an operator's attention: certificates, disks, latency, backups and background work.
+"""Warnings that need an operator's attention: certificates, disks, latency, connections and background work.
 
 `cluster/alerts.yml` derives the same conditions from the metrics.
 
@@ -24,6 +24,7 @@ DAY_S: Final = 86_400
 CERTIFICATE_WARNING_S: Final = 30 * DAY_S  # before expiry
 BACKUP_WARNING_S: Final = 2 * DAY_S
 SLOW_SYNC_MS: Final = 100  # a bucket bound: over a fifth of the fsyncs took over 50 ms (`FsyncLatency`)
+CONNECTIONS_WARNING_RATIO: Final = 0.9
 QUARANTINE_DIRECTORIES: Final = (
     "damaged",
     "given_up",
@@ -54,6 +55,18 @@ class BackupHealth(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0
     error: str = ""
     retention_error: str = ""
+
+
+class ConnectionUsage(msgspec.Struct, frozen=True):
+    """How much of the connection limit is used. Standby connections are evicted first, so they do not count.
+
+    Attributes:
+        top_token: the token with the most connections, and their number; None unless the limit is near.
+    """
+
+    used: int = 0
+    limit: int = 1
+    top_token: tuple[str, int] | None = None
 
 
 class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,6 +104,7 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     audit_error: str = ""
     unrepaired: str = ""
     has_lost_log_end: bool = False
+    connections: ConnectionUsage = ConnectionUsage()
 
     def warnings(self) -> dict[str, str]:
         """Return the current warning messages, keyed by kind."""
@@ -131,6 +145,8 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
             yield "disk", f"{text}. Give this replica a dedicated SSD"
         if self.slow_commits is not None:
             yield "commits", self._slow_commits_text(self.slow_commits)
+        if self.connections.top_token is not None:
+            yield "connections", self._connections_text(*self.connections.top_token)
         if self.quarantined:
             directories = " and ".join(f"`{name}`" for name in self.quarantined)
             text = (
@@ -142,6 +158,14 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
             text = f"the audit log cannot be written ({self.audit_error})"
             yield "audit_log", f"{text}. Check the free space and permissions of the data directory"
         yield from self._backup_warnings()
+
+    def _connections_text(self, token: str, count: int) -> str:
+        owner = f"the token {token!r}" if token else "clients without a token"
+        return (
+            f"{self.connections.used:,} of {self.connections.limit:,} client connections are in use, "
+            f"{count:,} of them by {owner}. New clients are refused at the limit. Close leaked clients, "
+            "or raise `connections_max` and the limit on open files"
+        )
 
     def _slow_commits_text(self, slow: SlowCommits) -> str:
         usual = "" if slow.usual_s is None else f", usually {1000 * slow.usual_s:.1f} ms"

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -45,6 +45,7 @@ POLL_EVERY_S: Final = 10.0  # the wall clock may be adjusted during a long wait
 _STEP_S: Final = 0.005
 _TURN_BYTES_MAX: Final = 256 * 1024  # total size of the items in one operation
 _RETRY_MS: Final = 1000  # after a refused run
+_APPLY_RUN_S: Final = 50e-6  # an estimate
 _DENIED_RETRY_MS: Final = 30_000
 _STALE_ENTRIES_SLACK: Final = 1000  # outdated heap entries tolerated before compaction
 
@@ -128,6 +129,7 @@ class Scheduler:
         "_unreadable",
         "_upcoming",
         "_wall_clock_ms",
+        "busy_s_by_token",
     )
 
     def __init__(
@@ -149,6 +151,7 @@ class Scheduler:
         self._timer: asyncio.TimerHandle | None = None  # None while an operation is in flight
         self._offset_s = 0.0  # wall clock minus monotonic clock
         self._unreadable = set[bytes]()
+        self.busy_s_by_token = defaultdict[str, float](float)  # the frontend collects and clears it
 
     def __repr__(self) -> str:
         return (
@@ -249,7 +252,7 @@ class Scheduler:
             if schedule is None or not schedule.is_active:
                 self._discard(name)
                 continue
-            run = self._plan_run(schedule, now_ms)
+            run = self._plan_and_charge(schedule, now_ms)
             if isinstance(run, int):
                 self._postpone(schedule, run, now_ms)
             else:
@@ -289,6 +292,16 @@ class Scheduler:
         epoch_ms = max(0, now_ms - self._batcher.now_ms())
         command: Command[Any] = Command(0, 0, 0, TakeTurns(runs, now_ms, epoch_ms))
         return self._batcher.submit(on_applied, command, bounded=False)
+
+    def _plan_and_charge(self, schedule: Any, now_ms: int) -> Turn | int:
+        """Call `_plan_run`, and charge the schedule's token for planning and applying the run."""
+        started_at, token = self._clock.now(), schedule.owner
+        run = self._plan_run(schedule, now_ms)
+        if token is None:
+            token = self._machine.token_of(next(iter(schedule.waiters.values())).session)
+        apply_s = 0.0 if isinstance(run, int) else _APPLY_RUN_S
+        self.busy_s_by_token[token] += self._clock.now() - started_at + apply_s
+        return run
 
     def _plan_run(self, schedule: Any, now_ms: int) -> Turn | int:
         """Return the run to propose for a schedule, or the time at which to check it again."""

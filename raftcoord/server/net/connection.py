@@ -74,6 +74,9 @@ _FREE_SPACE_DIVISOR: Final = 16
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
 QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024  # complete frames of all connections that wait to be decoded
+# Estimates for accepting and closing a connection, which happens outside the measured handlers.
+_CONNECTION_S: Final = 0.0005
+_TLS_CONNECTION_S: Final = 0.0025
 _LARGE_READ_S: Final = 0.0004  # an estimate for receiving and decrypting a full read buffer
 _LARGE_READ_BYTES: Final = 16 * 1024
 TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"
@@ -159,6 +162,7 @@ class Connection(asyncio.Protocol):
         client_label: the client's name in the audit log; empty before its hello.
         is_backlogged: whether reading is paused because too many requests are in flight.
         request_count: the number of messages handled since `take_usage`.
+        denied_count: how many of them lacked a permission.
         busy_s: the time spent on this client since `take_usage`.
         was_admitted: whether it has ever become a session or observer connection.
         auth_exchange: the challenge-response exchange, once the client has started one.
@@ -192,6 +196,7 @@ class Connection(asyncio.Protocol):
         "client_label",
         "closed",
         "connected_at",
+        "denied_count",
         "greeted",
         "handler",
         "in_flight",
@@ -247,6 +252,7 @@ class Connection(asyncio.Protocol):
         self.in_flight: set[int] = set()  # sequences with no response yet; bounded by in_flight_max
         self.is_backlogged = False
         self.request_count = self._answered_count = 0
+        self.denied_count = 0
         self.busy_s = 0.0
         self.was_admitted = False
 
@@ -383,11 +389,11 @@ class Connection(asyncio.Protocol):
             return True
         return count >= shared.limits.in_flight_max
 
-    def take_usage(self) -> tuple[int, float]:
-        """Return `request_count` and `busy_s`, and reset them."""
-        usage = self.request_count, self.busy_s
+    def take_usage(self) -> tuple[int, int, float]:
+        """Return `request_count`, `denied_count` and `busy_s`, and reset them."""
+        usage = self.request_count, self.denied_count, self.busy_s
         self._answered_count -= self.request_count
-        self.request_count, self.busy_s = 0, 0.0
+        self.request_count, self.denied_count, self.busy_s = 0, 0, 0.0
         return usage
 
     # --- interface for handlers
@@ -423,6 +429,8 @@ class Connection(asyncio.Protocol):
         self.handler = handler
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
         self._answered_count = self.request_count
+        if state is ConnectionState.SESSION and not self.was_admitted:  # or `top` would list itself
+            self.busy_s += _TLS_CONNECTION_S if self.certificate else _CONNECTION_S
         self.was_admitted = True
 
     def leave_session(self) -> None:

@@ -25,6 +25,7 @@ from typing import Final
 from raftcoord.runtime import Clock
 from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.server.config.settings import Limits
+from raftcoord.server.health.operator_warnings import CONNECTIONS_WARNING_RATIO, ConnectionUsage
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.backlog import Backlog
@@ -133,6 +134,15 @@ class Connections:
             logger.warning("client_rejected peer=%s reason=%s text=%r", connection.peer, reason, text)
         elif self._rejections_logged == REJECTIONS_LOGGED_MAX + 1:
             logger.warning("client_rejections_not_logged for_s=%g", REJECTIONS_WINDOW_S)
+
+    def limit_usage(self) -> ConnectionUsage:
+        """Return how close this replica is to its connection limit."""
+        standbys, limit = self.shared.standby_handlers, self._fd_budget.clients
+        used = len(self._open) - len(standbys)
+        if used < CONNECTIONS_WARNING_RATIO * limit:
+            return ConnectionUsage(used, limit)
+        counts = Counter(each.principal for each in self._open if each not in standbys)
+        return ConnectionUsage(used, limit, counts.most_common(1)[0])
 
     def has_reserved_slot(self, connection: Connection) -> bool:
         """Whether a connection over the limit is admitted because its token has few connections.

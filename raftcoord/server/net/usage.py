@@ -1,8 +1,8 @@
 """Requests and busy time by token and by client, so that an operator can see who loads a replica.
 
 Busy time is the measured time for decoding, authorizing and reading, plus the leader's estimate for applying
-writes (`server/proposals/apply_cost.py`). The hot path only adds to two counters of its connection, which are
-collected here once a second.
+writes (`server/proposals/apply_cost.py`), and estimates for handshakes, timers and schedules. The hot path
+only adds to two counters of its connection, which are collected here once a second.
 
 Invariants:
   1. A token's totals only grow until the token is removed. They include closed connections.
@@ -23,7 +23,8 @@ CLIENTS_MAX: Final = 1000
 CLIENTS_LISTED: Final = 20
 COLLECT_EVERY_S: Final = 1.0
 AVERAGE_S: Final = 5.0  # the time constant of the moving averages
-_IDLE_REQUESTS_PER_S: Final = 0.001  # below this rate, a client is forgotten
+_IDLE_REQUESTS_PER_S: Final = 0.001  # below this rate and the next share, a client is forgotten
+_IDLE_BUSY_SHARE: Final = 1e-6
 _REQUEST_S: Final = 10e-6  # estimates the unmeasured part of every request, such as its socket calls
 
 _BY_LOAD: Final = attrgetter("busy_share")
@@ -49,6 +50,10 @@ class UsageTable:
         """Return a row for each token that has sent a request, busiest first."""
         return sorted(self._tokens.values(), key=_BY_LOAD, reverse=True)
 
+    def requests_of(self, token: str) -> int:
+        """Return the total number of a token's requests."""
+        return self._tokens[token].requests if token in self._tokens else 0
+
     def clients(self, token: str | None = None) -> list[Usage]:
         """Return the `CLIENTS_LISTED` busiest clients, of all tokens or of one, busiest first."""
         rows = (row for row in self._clients.values() if token in (None, row.token))
@@ -62,23 +67,30 @@ class UsageTable:
         for row in (*self._tokens.values(), *self._clients.values()):
             row.requests_per_s *= kept
             row.busy_share *= kept
+            row.denied_per_s *= kept
         for connection in connections:
-            if connection.request_count or connection.busy_s:
+            if connection.request_count or connection.busy_s or connection.denied_count:
                 self.collect(connection)
         self._tokens = {token: row for token, row in self._tokens.items() if exists(token)}
         self._clients = {
             key: row
             for key, row in self._clients.items()
-            if row.token in self._tokens and row.requests_per_s > _IDLE_REQUESTS_PER_S
+            if row.token in self._tokens
+            and (row.requests_per_s > _IDLE_REQUESTS_PER_S or row.busy_share > _IDLE_BUSY_SHARE)
         }
 
     def collect(self, connection: Connection) -> None:
         """Move a connection's counters into the table. Nothing is kept of a client that was not admitted."""
-        requests, busy_s = connection.take_usage()
-        if not connection.was_admitted:
-            return
-        busy_s += requests * _REQUEST_S
-        token, _ = key = connection.principal, connection.client_label
+        requests, denied, busy_s = connection.take_usage()
+        if connection.was_admitted:
+            busy_s += requests * _REQUEST_S
+            self.charge(
+                connection.principal, connection.client_label, busy_s, requests=requests, denied=denied
+            )
+
+    def charge(self, token: str, client: str, busy_s: float, *, requests: int = 0, denied: int = 0) -> None:
+        """Add to the rows of a token and of one of its clients."""
+        key = token, client
         if key not in self._clients:
             if len(self._clients) >= CLIENTS_MAX:
                 for row in sorted(self._clients.values(), key=_BY_LOAD)[: CLIENTS_MAX // 2]:
@@ -90,3 +102,4 @@ class UsageTable:
             row.busy_s += busy_s
             row.requests_per_s += requests * self._weight
             row.busy_share += busy_s * self._weight
+            row.denied_per_s += denied * self._weight

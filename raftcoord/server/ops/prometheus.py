@@ -212,6 +212,9 @@ def _machine_families(observation: Observation) -> Iterator[Metric]:
 def _frontend_families(observation: Observation) -> Iterator[Metric]:
     metrics = observation.metrics
     yield _gauge("connections", "Open client connections.", observation.connections)
+    connections = observation.operator_warnings.connections
+    text = "Client connections, except standby connections, as a fraction of the connection limit."
+    yield _gauge("connections_used_ratio", text, connections.used / connections.limit)
     operations = CounterMetricFamily(
         _PREFIX + "operations",
         "Operations completed, by operation and result code.",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftcoord import Admin, aio
+from raftcoord import AccessDenied, Admin, aio
 from raftcoord.admin import observer
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.admin.summary import summarize
@@ -18,7 +19,7 @@ from raftcoord.cli.tables import table_console
 from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.health import find_problems, verdict_of
 from raftcoord.console.overview import Overview
-from raftcoord.console.usage import usage_tables
+from raftcoord.console.usage import load_cells, usage_tables
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.quota import PrefixUsage
 from raftcoord.protocol.usage import Usage, UsageReport
@@ -54,7 +55,7 @@ async def test_token_load_includes_followers_and_tolerates_older_replicas(tmp_pa
             return {row["name"]: row[key] for row in await asyncio.to_thread(admin.tokens)}
 
         busy_s, before = await figures("busy_s"), await figures("requests")
-        assert busy_s["crawler"] > 10 * busy_s["billing"] > 0
+        assert busy_s["crawler"] > 1.5 * busy_s["billing"] > 0  # each includes one handshake
         billing = Admin(admin.addresses, token=tokens["billing"])
         await asyncio.to_thread(ask_follower, billing._discovery.token.find())
         await asyncio.sleep(2)
@@ -158,3 +159,39 @@ def test_web_ui_labels_and_escapes_usage_rows() -> None:
     assert [row["token"] for row in tables["tokens"]] == ["crawler", "(no token)"]
     assert tables["clients"][0]["client"].isprintable()
     assert [row["is_near_quota"] for row in tables["prefixes"][:3]] == [True, True, False]
+
+
+async def test_handshakes_timers_schedules_and_denials_count_for_their_token(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        admin, tokens = await run_applications(server)
+        usage = server.frontend.connections.usage
+        for _ in range(5):  # far fewer requests than the crawler has sent
+            async with aio.Client(admin.addresses, token=tokens["billing"], set_as_default=False) as client:
+                await client.connect()
+        await asyncio.sleep(2)
+        assert max(usage.tokens(), key=lambda row: row.busy_s).token == "billing"
+        async with aio.Client(admin.addresses, token=tokens["crawler"], set_as_default=False) as client:
+            await aio.Queue("crawler/pages", client=client).put_many(range(1000), ttl=1)
+            await aio.Schedule("crawler/daily", into="crawler/runs", every="1d", client=client).start()
+            for _ in range(20):
+                with pytest.raises(AccessDenied):
+                    await aio.Variable("billing/rate", client=client).set(1)
+        await asyncio.sleep(3)
+        assert {"(timers of crawler/)", "(schedules)"} < {row.client for row in usage.clients("crawler")}
+        assert [row.token for row in usage.tokens() if "denied" in load_cells(row)[1]] == ["crawler"]
+
+
+async def test_warning_near_the_connection_limit_names_the_token(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET, limits={"connections_max": 10}) as server:
+        admin, tokens = await run_applications(server)
+        async with contextlib.AsyncExitStack() as stack:
+            for name in ["billing"] * 2 + ["crawler"] * 7:
+                assert not server.status()["warnings"]
+                client = aio.Client(admin.addresses, token=tokens[name], set_as_default=False)
+                await (await stack.enter_async_context(client)).connect()
+            [warning] = server.status()["warnings"]
+            assert "9 of 10 client connections are in use, 7 of them by the token 'crawler'" in warning
+            registry = make_registry(server.observe, server.config.data_dir)
+            assert registry.get_sample_value("raftcoord_connections_used_ratio") == 0.9
+        await asyncio.sleep(1)
+        assert not server.status()["warnings"]
