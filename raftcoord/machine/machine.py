@@ -245,6 +245,11 @@ class Machine:
         """The number of registered waits."""
         return self._context.waiter_count
 
+    @property
+    def is_deferring(self) -> bool:
+        """Whether the next batch has deferred waiters to serve."""
+        return bool(self._serving.deferred)
+
     def kind(self, tag: str) -> Any:
         """Return an object kind, for inspection only."""
         return self._context.kinds[tag]

@@ -183,7 +183,7 @@ class ApplyCosts:
         count = len(operation.values) - 1
         if count and type(operation) is queue.Put and not operation.delay_ms:
             found = self._find("queues", operation.name)
-            if found is None or not found.getters:
+            if found is None or not (found.getters or found.putters):
                 return count
         return _RECORD_US * count
 

@@ -28,6 +28,8 @@ Invariants:
      because those in flight are already in the log. This delays a token by at most `BATCHES_IN_FLIGHT_MAX`
      more batches.
   9. A batch is bounded in bytes, commands and estimated work (`apply_cost.py`). Its first command is exempt.
+  10. While waiters are deferred (`machine/serving.py`), an empty batch follows each costly batch. Otherwise
+     large waits could join as fast as they are served, and their object would never catch up.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ from raftcoord.server.proposals.inflight_window import InflightWindow
 BATCH_BYTES_MAX: Final = 1024 * 1024  # a larger command gets an entry of its own
 BATCH_COMMANDS_MAX: Final = 1000
 BATCH_COST_US_MAX: Final = 8000
+_COSTLY_BATCH_US: Final = 4000
 _QUANTUM_US: Final = 500  # a session's cheap commands leave the backlog together, up to this cost
 _LOGGED_BYTES_PER_US: Final = 100
 
@@ -132,6 +135,7 @@ class Batcher:
         "_machine",
         "_metrics",
         "_next",
+        "_owes_empty_batch",
         "_own_backlog",
         "_pending_bytes_max",
         "_wake",
@@ -169,6 +173,7 @@ class Batcher:
         self._own_backlog: deque[_Queued] = deque()  # commands without a session
         self._backlog_bytes: dict[int, int] = {}  # by session, for both; empty if there is no backlog
         self._in_flight = 0
+        self._owes_empty_batch = False  # invariant 10
         self._window = InflightWindow()
         self._busy_s = 0.0  # `Engine.busy_s` when the last batch was answered
 
@@ -336,16 +341,27 @@ class Batcher:
     def propose(self) -> None:
         """Propose as many queued batches as the in-flight window allows. Call only during a turn."""
         while (batch := self._next) and self._in_flight < self._window.width:
+            if self._owes_empty_batch:
+                self._propose_empty()
+                continue
             left_out = self._fill(batch) if self._backlog_bytes else None
             if not self._engine.propose(batch.entry(self.now_ms()), batch):
                 return  # a leadership transfer is in progress; if it fails, a later turn retries
             self._next = None
             self._in_flight += 1
             batch.proposed_at = self._clock.now()
+            if batch.cost_us > _COSTLY_BATCH_US:
+                self._owes_empty_batch = self._machine.is_deferring
             if self._backlog_bytes:
                 batch = self._start_batch()
                 if left_out:  # otherwise a stream of small commands could keep a large one out of every batch
                     self._backlog.charge(self._try_add(batch, left_out))
+
+    def _propose_empty(self) -> None:
+        self._owes_empty_batch, batch = False, Batch()
+        if self._engine.propose(batch.entry(self.now_ms()), batch):
+            self._in_flight += 1
+            batch.proposed_at = self._clock.now()
 
     def deliver_results(self, batch: Batch, results: list[Result]) -> None:
         """Release an applied batch's share of the budget, and pass each result to its callback."""

@@ -21,6 +21,7 @@ from raftcoord.machine.context import TOO_MANY_HOLDS, Context
 from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, ObjectView
 from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
+from raftcoord.objects.queue import operations
 from raftcoord.objects.queue.operations import (
     ALL,
     Ack,
@@ -183,19 +184,32 @@ class Queues(QueueControl):
     def must_retry(self, operation: Operation[Any]) -> bool:
         is_deferred = self.context.serving.is_deferred
         match operation:
-            case Get(count=count, wait=wait):
-                return (count == ALL or not wait) and is_deferred(self, operation.name)
-            case ClaimItem(wait=False) | Clear() | CancelItem() | Reschedule() | Close():
+            case (
+                Get(wait=False)
+                | Get(count=operations.ALL)
+                | ClaimItem(wait=False)
+                | ClaimMany(names=[_], wait=False)
+            ):
+                return self._may_miss_items(operation)
+            case Clear() | CancelItem() | Reschedule() | Close():
                 return is_deferred(self, operation.name)
             case Move():
                 return is_deferred(self, operation.name, operation.target)
             case Put(wait=False) if is_deferred(self, operation.name):
                 return admission.may_be_full(self.table.get(operation.name), operation)
-            case ClaimMany() if is_deferred(self, *operation.names):
+            case ClaimMany(names=[_, _, *_]) if is_deferred(self, *operation.names):
                 # A claim from another queue could pass over a higher priority in the deferred queue.
                 queues = filter(None, map(self.table.get, operation.names))
                 return not operation.wait or any(self.can_claim(one) and not one.getters for one in queues)
         return False
+
+    def _may_miss_items(self, operation: Get | ClaimItem | ClaimMany) -> bool:
+        """Whether a call that does not wait would find nothing in a deferred queue."""
+        queue = self.table.get(operation.names[0] if isinstance(operation, ClaimMany) else operation.name)
+        if queue is None or not self.context.serving.is_deferred(self, queue.name):
+            return False
+        count = operation.count if isinstance(operation, Get) else 1
+        return bool(queue.getters) or not self.can_claim(queue) or len(queue.items) < count
 
     def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
         if isinstance(change, Ack):
