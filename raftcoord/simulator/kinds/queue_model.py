@@ -601,7 +601,9 @@ class Queues(ObjectKind):
     def read_status(self, state: Readable | None, operation: ops.Summarize) -> OperationResult:
         items, claims, is_paused, options = state or Readable()
         ready = sum(item[5] is None for item in items)
-        times = [ANYTHING if count else None for count in (ready, len(claims), len(claims))]
+        times = [
+            ANYTHING if count else None for count in (ready, len(claims), claims or (ready and not is_paused))
+        ]
         counts = ready, len(items) - ready, len(claims), ANYTHING
         return Code.OK, [*counts, is_paused, *times, ANYTHING, options]
 
