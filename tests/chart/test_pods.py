@@ -31,7 +31,8 @@ for tool in kubectl helm; do
 done
 for each in "serve" "member list" "variable get"; do raftcoord $each --help; done > /dev/null  # compiles
 PYTHONPATH=/opt/packages $PYTHON $CHART/pods.py node > /srv/node.log 2>&1 &
-openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord -keyout tls.key -out tls.crt 2> /dev/null
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord -keyout tls.key -out tls.crt \
+    -days 90 2> /dev/null  # the default of 30 days is short enough for an expiry warning
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord-http -keyout http.key -out http.crt 2> /dev/null
 type() {
     echo "\$ $*" >&2
