@@ -2,12 +2,14 @@
 
 import io
 import json
+import subprocess
 from contextlib import closing
 
 import pytest
 
 from raftcoord import Admin, Client, Election, Latch, Pub, Queue, Semaphore, Service, Variable
 from raftcoord.cli.app import run
+from tests.integration.processes import CLI
 
 pytestmark = pytest.mark.slow
 
@@ -35,6 +37,14 @@ def test_cli_rm_keeps_and_reports_objects_in_use(cli, client, monkeypatch):
         assert "kept 1 semaphore, 2 variables: in use" in done.err
         assert len(service.addresses()) == 1
         assert cli("rm", "team/busy", "--yes").code == 1
+
+
+def test_cli_warns_about_replaced_queue_option(cluster, client):
+    Queue("resized", 1, client).put(1)
+    Queue("resized", client=client).configure(maxsize=5)
+    command = [*CLI, "--address", cluster.address, "queue", "put", "resized", "2", "--maxsize", "1"]
+    [warning] = subprocess.run(command, capture_output=True, text=True, check=True).stderr.splitlines()
+    assert "ignoring maxsize=1, because queue 'resized' was reconfigured with maxsize=5" in warning
 
 
 def test_cli_rm_keeps_counting_latch(cli, client, monkeypatch):
