@@ -14,7 +14,7 @@ from raftcoord.client.session.keepalive import Heartbeat
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
-from raftcoord.protocol.errors import CallTimeout, Code
+from raftcoord.protocol.errors import Code, NoAnswer
 from tests.simulation.broken.registry import patched, variant
 
 # Retries and acknowledgements.
@@ -163,7 +163,7 @@ def released_under_wrong_fence() -> Iterator[None]:
 @variant
 def indeterminate_reported_as_not_applied() -> Iterator[None]:
     """A call that was sent and then timed out is reported as having had no effect."""
-    with patched(calls, OutcomeUnknown=CallTimeout):
+    with patched(calls, OutcomeUnknown=NoAnswer):
         yield
 
 
