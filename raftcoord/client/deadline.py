@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
-from raftcoord.client.timeouts import Timeout, parse_timeout
+from raftcoord.client.timeouts import CANCEL_GRACE_S, Timeout, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, NoAnswer
 
 _FIRST_TIMEOUT_S_MIN: Final = 0.001

@@ -21,6 +21,9 @@ Timeout: TypeAlias = float | int | str | datetime.timedelta | None
 _TIMEOUT_HINT: Final = (
     ": 0 does not wait, and None waits indefinitely"  # applies only to timeouts, not to other durations
 )
+# How long past its deadline a wait may take to learn its outcome. During a failover, the grace period counts
+# from the disconnect.
+CANCEL_GRACE_S: Final = 1.0
 
 
 def parse_timeout(timeout: Timeout) -> float | None:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
+from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.protocol.errors import (
     AccessDenied,
     AuthenticationFailed,

@@ -47,6 +47,7 @@ from raftcoord.client.session.call import (
 from raftcoord.client.session.pending_grants import Accept, current_acceptor, receipt
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
+from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.protocol.errors import (
     ClientClosed,
     Code,
@@ -66,9 +67,6 @@ logger = get_logger(__name__)
 REGISTERED_MAX: Final = 10_000  # concurrent registered waits; further waits raise LimitReached
 HINT_AFTER_S: Final = 5.0  # a wait without a timeout logs its hint after this time
 HINTS_MAX: Final = 100  # the number of object names for which a client logs a hint
-# How long past its deadline a wait may take to learn its outcome. During a failover, the grace period counts
-# from the disconnect.
-CANCEL_GRACE_S: Final = 1.0
 
 _OK: Final = int(Code.OK)
 _TOO_LARGE: Final = int(Code.TOO_LARGE)

@@ -10,7 +10,7 @@ import asyncio
 
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle
-from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
+from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.operation import TTL_MS_MAX

@@ -26,7 +26,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftcoord.client.session.call import Call
-from raftcoord.client.session.dispatcher import CANCEL_GRACE_S, Dispatcher
+from raftcoord.client.session.dispatcher import Dispatcher
+from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.objects.barrier.handle import BarrierBroken
 from raftcoord.protocol.errors import Code
 from raftcoord.simulator.records import Record
