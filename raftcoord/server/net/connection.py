@@ -74,9 +74,9 @@ _FREE_SPACE_DIVISOR: Final = 16
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
 QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024  # complete frames of all connections that wait to be decoded
-# Estimates for accepting and closing a connection, which happens outside the measured handlers.
-_CONNECTION_S: Final = 0.0005
-_TLS_CONNECTION_S: Final = 0.0025
+# Estimates for opening and closing a connection and its session, which happens outside the measured handlers.
+_CONNECTION_S: Final = 0.001
+_TLS_CONNECTION_S: Final = 0.004
 _LARGE_READ_S: Final = 0.0004  # an estimate for receiving and decrypting a full read buffer
 _LARGE_READ_BYTES: Final = 16 * 1024
 TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"

@@ -55,7 +55,7 @@ async def test_token_load_includes_followers_and_tolerates_older_replicas(tmp_pa
             return {row["name"]: row[key] for row in await asyncio.to_thread(admin.tokens)}
 
         busy_s, before = await figures("busy_s"), await figures("requests")
-        assert busy_s["crawler"] > 1.5 * busy_s["billing"] > 0  # each includes one handshake
+        assert busy_s["crawler"] - 0.0015 > busy_s["billing"] > 0  # each includes one handshake
         billing = Admin(admin.addresses, token=tokens["billing"])
         await asyncio.to_thread(ask_follower, billing._discovery.token.find())
         await asyncio.sleep(2)
