@@ -11,7 +11,7 @@ from raftcoord.cli.app import cli, run
 
 SECTIONS = {
     "Data": "variable queue topic event lock multilock rwlock semaphore schedule ls rm",
-    "Cluster": "serve http status top ui member quota end-session upgrade verify bench backup restore"
+    "Cluster": "serve init http status top ui member quota end-session upgrade verify bench backup restore"
     " recover copy-from",
     "Security": "auth token",
     "Development": "up demo completion",
