@@ -51,7 +51,7 @@ _SEED: Final = 2
 @functools.cache
 def _scratch() -> Path:
     path = Path(tempfile.mkdtemp(prefix="disk-sweep-")).resolve()
-    atexit.register(shutil.rmtree, path)
+    atexit.register(shutil.rmtree, path, ignore_errors=True)  # pytest may have removed its parent
     return path
 
 
