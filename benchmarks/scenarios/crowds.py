@@ -47,7 +47,7 @@ def _on_queues() -> Iterator[Crowd]:
     bounded, unbounded = (queue.Configure(NAME, Options(maxsize=maxsize)) for maxsize in (500, 0))
     yield Crowd("lifting `maxsize` for 200 batch puts", [bounded, *puts], unbounded)
     claims = [queue.Claim(NAME)] * (MOST - 1)
-    blocked = [queue.Get(NAME, MOST), queue.Put(NAME, [VALUE] * (MOST - 1)), *claims]
+    blocked: list[Operation[Any]] = [queue.Get(NAME, MOST), queue.Put(NAME, [VALUE] * (MOST - 1)), *claims]
     yield Crowd("cancelling a batch get ahead of 10,000 claims", blocked, Cancel(1))
     yield Crowd("closing a queue with 10,000 waiters", claims, queue.Close(NAME))
 

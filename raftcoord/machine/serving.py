@@ -19,25 +19,36 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from raftcoord.machine.outcome import Result
+from raftcoord.machine.outcome import Applied, Result
 from raftcoord.machine.sizes import size_of
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.wait_queue import Kind, Waiter
 from raftcoord.protocol.prefixes import top_prefix_of
 from raftcoord.protocol.versions import SERVING_BUDGET_SINCE
 
-if TYPE_CHECKING:
-    from raftcoord.machine.context import Context
-
 SERVED_PER_BATCH_MAX: Final = 2000  # waiters, items and lock names
 BYTES_PER_ITEM: Final = 2048  # of a result; these count like one more item
 _TURNS_PER_BATCH: Final = 4  # an object's turn ends after this fraction of the budget
 
 _ObjectKey: TypeAlias = tuple[Kind, bytes]
+
+
+class _Context(Protocol):
+    """The subset of `Context` that serving depends on."""
+
+    applied: Applied
+    kinds: dict[str, Any]
+
+    @property
+    def version(self) -> int: ...
+
+    def add_session_wait(self, waiter: Waiter) -> None: ...
+
+    def deliver(self, waiter: Waiter, result: Result, size_bytes: int | None) -> None: ...
 
 
 class _Wakeup(NamedTuple):
@@ -74,7 +85,7 @@ class Serving:
 
     tag: Final = "deferred"
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: _Context) -> None:
         self._context = context
         self.budget = 0
         self.deferred: dict[_ObjectKey, deque[_Wakeup]] = {}
