@@ -35,7 +35,7 @@ from raftcoord.simulator.scenarios.directed_clients import (
 )
 from raftcoord.simulator.scenarios.directed_fenced import paused_holders
 from raftcoord.simulator.scenarios.directed_pipelines import busy_pipelines
-from raftcoord.simulator.scenarios.directed_queues import crowds, dead_letters, job_controls
+from raftcoord.simulator.scenarios.directed_queues import crowds, dead_letters, job_controls, prefetching
 from raftcoord.simulator.scenarios.directed_quota import (
     lost_internal_entries,
     prefix_quotas,
@@ -83,7 +83,8 @@ from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.2  # share of all seeds
 SALT: Final = 7641  # changing it changes which seeds are directed
-WEIGHTS: Final = {"job_controls": 10, "crowds": 10}  # the default is 1; other scenarios rarely cover these
+# The default weight is 1. Other scenarios rarely cover what these do.
+WEIGHTS: Final = {"job_controls": 10, "crowds": 10, "prefetching": 5}
 WINDOW: Final = 1000  # appends that a leader may have in flight
 
 
@@ -757,6 +758,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "paused_holders": paused_holders,
     "dead_letters": dead_letters,
     "job_controls": job_controls,
+    "prefetching": prefetching,
     "crowds": crowds,
     "old_messages": old_messages,
     "looks_at_nobody": stale_reads_during_outage,

@@ -14,6 +14,7 @@ from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, 
 from raftcoord.testing.world.scheduler import seeded_rng
 
 _FAILURES = {"put_ranked": 3, "claim_nack": 8, "claim_abandon": 1, "claim_ack": 1, "requeue_dead": 2}
+_PREFETCHING = {"put_much_work": 6, "prefetch": 6, "claim_ack": 1, "take_back": 1, "pause_queue": 1}
 _CONTROLS = {
     "put_once": 6,
     "put_work": 3,
@@ -64,6 +65,12 @@ def dead_letters(seed: int) -> Scenario:
 def job_controls(seed: int) -> Scenario:
     """Claims time out or are taken back, items are cancelled or rescheduled, and the queue is paused."""
     return _with_crashes(seed, seeded_rng(seed, "job_controls"), TIMED, _CONTROLS, (0, 20, 70, 250))
+
+
+def prefetching(seed: int) -> Scenario:
+    """Workers prefetch items, with or without a time limit, while clients and leaders crash."""
+    rng = seeded_rng(seed, "prefetching")
+    return _with_crashes(seed, rng, rng.choice(("work2", TIMED)), _PREFETCHING, (0, 0, 0, 20, 70, 250))
 
 
 def _with_crashes(

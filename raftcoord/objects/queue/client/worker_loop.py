@@ -138,6 +138,7 @@ class ClaimLoop(Generic[T]):
 
     def _start_closing(self) -> list[asyncio.Task[None]]:
         self._has_ended, self._core = True, None
+        self._last = None  # if the worker left it untouched, its collection requeues it
         self._acks.send()
         tasks = [claim._holdings.start_requeue() for claim in self._buffer if claim._holdings.is_held]
         self._buffer.clear()
