@@ -17,7 +17,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from contextvars import Context
 from typing import Any, Final, Generic, TypeVar
 
 from raftcoord.client import fencing, forking
@@ -75,6 +76,7 @@ class BackgroundTasks:
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._timers: dict[Callable[[], object], asyncio.TimerHandle] = {}
 
     def __repr__(self) -> str:
         return f"<BackgroundTasks {self._tasks}>"
@@ -92,8 +94,25 @@ class BackgroundTasks:
         task.add_done_callback(ignore_error)
         return task
 
+    def call_later(self, delay_s: float, function: Callable[[], object]) -> None:
+        """Set or move the timer of `function`, which is cancelled when the client closes."""
+        self.cancel_call(function)
+        loop = asyncio.get_running_loop()
+        self._timers[function] = loop.call_later(delay_s, self._on_timer, function, context=Context())
+
+    def _on_timer(self, function: Callable[[], object]) -> None:
+        del self._timers[function]
+        function()
+
+    def cancel_call(self, function: Callable[[], object]) -> None:
+        """Cancel the timer of `function`, if it has one."""
+        if (timer := self._timers.pop(function, None)) is not None:
+            timer.cancel()
+
     def cancel(self) -> list[asyncio.Task[Any]]:
-        """Cancel all tasks, and return them so that the caller can await them."""
+        """Cancel all timers and tasks, and return the tasks so that the caller can await them."""
+        for function in list(self._timers):
+            self.cancel_call(function)
         for task in self._tasks:
             task.cancel()
         return [*self._tasks]

@@ -25,6 +25,12 @@ class TaskStarter(Protocol):
     def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Start a task that is cancelled when the client closes."""
 
+    def call_later(self, delay_s: float, function: Callable[[], object]) -> None:
+        """Set or move the timer of `function`, which is cancelled when the client closes."""
+
+    def cancel_call(self, function: Callable[[], object]) -> None:
+        """Cancel the timer of `function`, if it has one."""
+
 
 class SessionAccess(Protocol):
     """What a handle needs from the session of its event loop. Use it on that loop, unless noted otherwise."""

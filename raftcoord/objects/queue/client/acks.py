@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 from collections import deque
 from collections.abc import Callable
 from itertools import groupby
@@ -49,7 +48,7 @@ class AckSender:
         self._on_failure, self._on_sent = on_failure, on_sent
         self.queued: deque[ClaimState] = deque()
         self.in_flight: set[asyncio.Task[None]] = set()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer_core: SessionAccess | None = None  # set while the timer runs
         self._has_timer = False  # or is about to get one
 
     def add(self, state: ClaimState) -> bool:
@@ -67,17 +66,19 @@ class AckSender:
     def linger(self, core: SessionAccess) -> None:
         """Send whatever is queued in `LINGER_S`. Called in advance, this saves `add` from waking the loop."""
         self._has_timer = True
-        if self._timer is None:
-            self._timer = core.loop.call_later(LINGER_S, self.send, context=contextvars.Context())
+        if self._timer_core is None and not core.is_closing:
+            self._timer_core = core
+            core.background.call_later(LINGER_S, self.send)
 
     def send(self) -> bool:
         """Start sending the queued acknowledgements. Return False if there are none.
 
         A request that follows after one `asyncio.sleep(0)` goes out behind them, in the same write.
         """
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self._has_timer = None, False  # before draining, so that a concurrent `add` starts one
+        if self._timer_core is not None:
+            self._timer_core.background.cancel_call(self.send)
+            self._timer_core = None
+        self._has_timer = False  # before draining, so that a concurrent `add` starts one
         if not self.queued or (core := self.queued[0].hold.core).is_closing:  # closing sends them
             return False
         states = [self.queued.popleft() for _ in range(len(self.queued))]

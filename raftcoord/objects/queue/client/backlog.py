@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
@@ -68,7 +67,6 @@ class Backlog:
         self._reading_options = asyncio.Lock()
         self._started_at = self._checked_at = self._silent_at = -math.inf
         self._check_count = 1
-        self._timer: asyncio.TimerHandle | None = None
         self._due_at = math.inf  # of the timer
         self._is_keeping = False
 
@@ -184,15 +182,14 @@ class Backlog:
                     state.extended_at = state.checked_at = sent_at
 
     def _keep_at(self, core: SessionAccess, due_at: float) -> None:
-        if due_at < self._due_at and not self._is_keeping:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._due_at, delay_s = due_at, max(due_at - self._now(), FRESH_S / 2)
-            self._timer = core.loop.call_later(delay_s, self._on_timer, core, context=contextvars.Context())
+        if due_at < self._due_at and not (self._is_keeping or core.is_closing):
+            self._due_at = due_at
+            core.background.call_later(max(due_at - self._now(), FRESH_S / 2), self._on_timer)
 
-    def _on_timer(self, core: SessionAccess) -> None:
-        self._timer, self._due_at = None, math.inf
-        if self._waiting and not core.is_closing:
+    def _on_timer(self) -> None:
+        self._due_at = math.inf
+        state = next(iter(self._waiting.copy()), None)
+        if state is not None and not (core := state.hold.core).is_closing:
             self._is_keeping = True
             core.background.start(self._keep(core))
 

@@ -267,10 +267,10 @@ def watch(states: Sequence[ClaimState]) -> None:
         if not core.is_closing and any(state.is_held for state in states):
             core.background.start(_poll(states))
 
-    if not states[0].client._is_unsupported(Claims):  # an older cluster revokes nothing
+    if not (core.is_closing or states[0].client._is_unsupported(Claims)):  # an older cluster revokes nothing
         for state in states:
             state.is_watched = True
-        core.loop.call_later(_FIRST_POLL_S, start_polling, context=contextvars.Context())
+        core.background.call_later(_FIRST_POLL_S, start_polling)
 
 
 async def _poll(states: Sequence[ClaimState]) -> None:
