@@ -56,8 +56,8 @@ def _describe_backups(directory: str) -> str:
     """Say why an earlier cluster may have used this backup directory; "" if it has no backups."""
     try:
         backups = [name for name in os.listdir(directory) if name.endswith(".backup")]
-    except FileNotFoundError:
-        return ""
+    except FileNotFoundError:  # the backups may be unmounted, like the data directories
+        return f"cannot look for backups in {directory}, which does not exist: create or mount it"
     except OSError as error:
         return f"cannot look for backups in {directory}: {os_error_text(error)}"
     return f"has the backup {os.path.join(directory, max(backups))!r}" if backups else ""

@@ -16,7 +16,7 @@ from tests.support.server_harness import make_config
 def test_only_a_readable_directory_without_backups_passes(tmp_path: Path) -> None:
     (tmp_path / "notes").touch()
     assert initialize._describe_backups(str(tmp_path)) == ""
-    assert initialize._describe_backups(str(tmp_path / "absent")) == ""
+    assert "create or mount it" in initialize._describe_backups(str(tmp_path / "unmounted/backups"))
     assert "cannot look for backups" in initialize._describe_backups(str(tmp_path / "notes"))
     (tmp_path / "store.backup").touch()
     assert "has the backup" in initialize._describe_backups(str(tmp_path))
