@@ -18,7 +18,8 @@ After `restore --config`, the other `peers` are *planned peers*, which join with
 then also counts any other cluster at their addresses as a rival, and lasts until a majority of `peers` has
 joined. A data directory stores its cluster once (`members/bootstrap.py`, invariant 2), and majorities
 intersect. So unless a directory is wiped in between, at most one of several restores on the same hosts ever
-serves, and only after a predecessor on those hosts has lost its quorum. That holds in any network partition.
+serves. Probation also lasts while the missing peers are a quorum of the voters in the restored data, so a
+predecessor on those hosts has lost its quorum. Both hold in any network partition.
 
 Invariants:
   1. A replica's claim to belong to a cluster is trusted only after it has authenticated.
@@ -132,7 +133,7 @@ async def _probe_all(
 def _awaited_peers(
     directory: DataDirectory, planned: Mapping[str, str], found: Mapping[str, PeerHello]
 ) -> dict[str, str]:
-    """Describe each planned peer that has not joined; none once this replica and the rest are a majority."""
+    """Describe each planned peer that has not joined; none once they are too few to run another cluster."""
     # A connection proves nothing (invariant 4): r1 welcomes r3 and counts the link as up, r3 loses power
     # before it stores r1's cluster, and its `join` setting then leads it to a second restore on r2.
     awaited = {}
@@ -142,7 +143,17 @@ def _awaited_peers(
             awaited[name] = "has not joined; start it with an empty data directory"
         elif hello.members != directory.members:
             awaited[name] = "has the data of another cluster; stop it and move its data directory away"
-    return awaited if 2 * len(awaited) > len(planned) else {}
+    if 2 * len(awaited) > len(planned):
+        return awaited
+    # A majority of `peers` need not overlap a quorum of the old voters: r1 is restored, the former learners
+    # r4 and r5 join it, and r2 and r3 still commit behind a partition.
+    older = directory.owner.older
+    old_voters = {
+        name: f"{problem}. The missing peers are a quorum of the old cluster"
+        for name, problem in awaited.items()
+        if any(is_same_host(planned[name], address) for address in older)
+    }
+    return old_voters if 2 * len(old_voters) > len(older) else {}
 
 
 def check_rivals(directory: DataDirectory, admission: Admission, own_address: str) -> None:

@@ -316,7 +316,7 @@ class Configuration:
         if planned := self._admission.planned_peers:
             awaited = self._admission.awaited_peers
             return [
-                f"a majority of `peers` to join the restored cluster: {name} ({planned[name]}) {problem}"
+                f"more of its `peers` to join the restored cluster: {name} ({planned[name]}) {problem}"
                 for name, problem in awaited.items()
             ] or ["the search for replicas of the old cluster to end"]
         if bootstrap.is_bootstrapped:

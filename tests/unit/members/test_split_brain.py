@@ -21,6 +21,7 @@ from tests.support.autojump_loop import let_pass, until
 from tests.support.engine_cluster import Cluster, Member, PartialNetwork, SlowValues, cluster
 from tests.support.loopback import free_addresses
 from tests.support.membership_helpers import join, until_voter_count
+from tests.support.rejoin_helpers import settled
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +30,7 @@ LONG_S = 20.0
 SILENCE_S = 0.4  # the election timeout
 
 
-async def recover(member: Member) -> FaultyDisk:
+async def recover(member: Member, peers: dict[str, str] | None = None) -> FaultyDisk:
     """Start a new cluster from a stopped member's data. Return the disk with its old data directory."""
     old, member.disk = member.disk, FaultyDisk()
     with open_offline_replica(old, PATH) as survivor:
@@ -43,6 +44,7 @@ async def recover(member: Member) -> FaultyDisk:
             term=term,
             slices=(b"\x00" + value for value in values),
             predecessor=survivor.cluster,
+            peers=peers,
         )
     return old
 
@@ -129,6 +131,33 @@ async def test_recovery_probation_detects_old_quorum_that_is_still_restarting() 
         await running["c"].start()
         with pytest.raises(Excluded, match="is still running"):
             await starting
+
+
+async def test_peers_that_never_voted_do_not_outweigh_partitioned_old_quorum() -> None:
+    async with cluster() as running:
+        await settled(running)
+        await lose_all(running)
+        restored, old = running["a"], [running["b"], running["c"]]
+        # d and e are former learners, or new machines.
+        peers = {**restored.config.peers, **dict(zip("de", free_addresses(2), strict=True))}
+        await recover(restored, peers)
+        running.members.update({name: Member(name, peers, join=(restored.address,)) for name in "de"})
+        for one in old:
+            for other in (restored, running["d"], running["e"]):
+                one.network.unreachable.add(other.address)
+                other.network.unreachable.add(one.address)
+        for member in running.members.values():
+            await member.start()
+        await let_pass(8)
+        assert any(member.engine.is_ready_leader for member in old)
+        assert not any(running[name].engine.is_ready_leader for name in "ade")
+        assert "a quorum of the old cluster" in restored.engine.status().missing[0]
+
+        await running["b"].kill()
+        restored.network.unreachable.remove(peers["b"])
+        running.members["b"] = Member("b", peers, join=(restored.address,))
+        await running["b"].start()
+        await until(lambda: restored.engine.is_ready_leader)
 
 
 async def test_recovered_copy_at_other_address_coexists_with_original_cluster() -> None:
