@@ -303,8 +303,8 @@ class Configuration:
             return {}, "already has data"
         if bootstrap.rejoin_advice:
             return {}, (
-                "has lost its data, and an existing cluster has claimed it but not admitted it again. Run "
-                "`raftcoord status` on the other replicas. If most of them have lost their data, use "
+                "has lost its data, and an existing cluster has claimed it but not admitted it again. Check "
+                "the status of the other replicas. If most of them have lost their data, use "
                 "`raftcoord recover`. If that cluster was deleted on purpose, restart this replica"
             )
         if bootstrap.joins or bootstrap.missing_members:

@@ -55,7 +55,7 @@ def test_init_and_restore_create_no_second_cluster(raftcoord, start, addresses, 
     code, _, error = run("init")
     assert code == 1
     assert "r3 has the backup" in error
-    assert "`raftcoord init`" in run("status").out
+    assert f" init --config {tmp_path}/r1/config`" in run("status").out
 
     third.kill()
     third.wait()
