@@ -448,7 +448,7 @@ class Core:
         while True:
             session = self.session
             outcome = await self._discovery.find(session)
-            self.dispatcher.is_first_discovery = False
+            self.dispatcher.note_discovery(is_failover=self._discovery.expects_leader)
             self.dispatcher.connect_error = TooManyClients if self._discovery.exceeded_limit else NotConnected
             if isinstance(outcome, Welcome):
                 self.disconnect("it was silent, and a new connection works")

@@ -89,6 +89,7 @@ class Call(Struct, eq=False):
         request_bytes: the size of the request when it was last sent.
         result_bytes: for a completed wait, the size of the values in its response.
         is_overdue: the timeout has passed, and the call is in its grace period.
+        may_be_deferred: its CANCEL got BUSY, so it may be waiting only for its turn (`machine/serving.py`).
     """
 
     operation: Operation[Any]
@@ -106,6 +107,7 @@ class Call(Struct, eq=False):
     result_bytes: int = 0
     deadline: float = 0.0
     is_overdue: bool = False
+    may_be_deferred: bool = False
     timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
@@ -158,6 +160,8 @@ class Call(Struct, eq=False):
         # The Jepsen-style queue checker searches these messages for "not answered in time".
         if not (self.operation.is_read or self.operation.grants):
             return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
+        if self.may_be_deferred:
+            return NoAnswer(f"{operation} was not answered in time: the leader is busy with earlier calls")
         if self.registered is Registered.YES:  # the leader confirmed that the call is waiting
             return CallTimeout(f"{operation} was not answered in time")
         return NoAnswer(f"{operation} was not answered in time: {reason(was_sent=True)}")

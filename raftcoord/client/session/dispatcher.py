@@ -120,7 +120,7 @@ class Dispatcher:
         self._had_session = False
         self.connect_error: type[NotConnected] = NotConnected  # for calls that time out before any session
         self._detached_at = float("-inf")
-        self.is_first_discovery = True  # until it ends, the lack of a connection is not an outage
+        self._is_first_discovery = True  # until it ends, the lack of a connection is not an outage
         self.sessions_ended = 0
         # For each owner, the value of `sessions_ended` when it last lost a hold.
         self._last_loss_by_owner: WeakKeyDictionary[Owner, int] = WeakKeyDictionary()
@@ -309,6 +309,15 @@ class Dispatcher:
 
     # Connections and sessions
 
+    def note_discovery(self, *, is_failover: bool) -> None:
+        """Handle the end of a round of leader discovery.
+
+        A client that starts during a failover gets the same grace period as a client that it disconnects.
+        """
+        if self._is_first_discovery and is_failover:
+            self._detached_at = self._loop.time()
+        self._is_first_discovery = False
+
     def attach(self, connection: ClientLink) -> None:
         """Switch to a new connection: resend the outstanding calls in order, then send the queued ones."""
         self._had_session = True
@@ -387,6 +396,8 @@ class Dispatcher:
             elif call.operation.hint and call.timer is None:
                 call.timer = self._loop.call_later(HINT_AFTER_S, self._log_wait_hint, call)
         else:
+            if call.target is not None and code == _BUSY:
+                call.target.may_be_deferred = call.target.operation.grants
             self.send_queue.retry_later(call)
         self._make_progress()
         return True
@@ -516,7 +527,7 @@ class Dispatcher:
         if not call.is_awaited:
             return
         grace_s = CANCEL_GRACE_S
-        if self.connection is None and not self.is_first_discovery:
+        if self.connection is None and not self._is_first_discovery:
             grace_s -= self._loop.time() - self._detached_at
         if not call.wait or grace_s <= 0:
             self._give_up(call)

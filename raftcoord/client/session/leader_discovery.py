@@ -127,6 +127,12 @@ class LeaderDiscovery:
         return ""
 
     @property
+    def expects_leader(self) -> bool:
+        """Whether replicas respond but no leader has yet, as in a failover. False for a wrong address."""
+        has_met_replica = any(each.code in STANDBY_CODES for each in self._rejections.values())
+        return has_met_replica and not self.exceeded_limit
+
+    @property
     def advice(self) -> str:
         """A suggestion for fixing `last_problem`."""
         if limit := self.exceeded_limit:

@@ -367,7 +367,11 @@ class Sub(TypedHandle[T]):
         if not (self._read_from_followers and offset) or deadline.timeout_s == 0:
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if not self._is_offset_validated:
-            return await self._poll_leader(offset, deadline.left_s())
+            try:
+                timeout_s = deadline.left_s()
+            except CallTimeout:  # subscribing has used up the time, but a message may be ready
+                timeout_s = deadline.grace_left_s()
+            return await self._poll_leader(offset, timeout_s)
         return await self._read_from_follower(offset, deadline)
 
     async def _poll_leader(self, offset: int, timeout_s: float | None) -> Any:

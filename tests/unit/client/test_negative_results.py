@@ -29,9 +29,11 @@ from tests.support.fake_replica import (
     granted,
     nothing,
     ok,
+    refusal,
     threaded,
     unconnected,
     waiting,
+    welcome,
 )
 
 ONE = pack_value(1)
@@ -153,6 +155,35 @@ async def test_first_call_may_connect_in_grace_period(
     assert await is_positive(name, client)
 
 
+@pytest.mark.parametrize("name", READY)
+@unconnected(hello=lambda number, options: refusal(Code.NOT_LEADER))
+async def test_first_call_outlasts_an_election(client: aio.Client, peer: Peer, name: str) -> None:
+    peer.answers = Leader(peer, Code.OK, READY[name])
+    call = asyncio.ensure_future(is_positive(name, client))
+    await let_pass(0.3)
+    peer.hello = lambda number, options: welcome()
+    assert await call
+
+
+@unconnected(hello=lambda number, options: refusal(Code.NOT_LEADER))
+async def test_new_client_gets_one_grace_period_without_a_leader(client: aio.Client, peer: Peer) -> None:
+    for limit_s in (1.1, 0.11):
+        took = elapsed()
+        with pytest.raises(NotConnected):
+            await aio.Variable("n", client).get(0.1)
+        assert took() < limit_s
+
+
+@pytest.mark.parametrize("name", ["Queue.get", "Queue.claim"])
+@connected()
+async def test_wait_behind_deferred_waiters_does_not_report_an_empty_queue(
+    client: aio.Client, peer: Peer, name: str
+) -> None:
+    peer.answers = lambda request: answer(request, Code.WAITING if request.operation.waits else Code.BUSY)
+    with pytest.raises(NoAnswer, match="busy"):
+        await is_positive(name, client)
+
+
 @unconnected(timeout=0.05, answers=lambda request: answer(request, Code.HELD))
 async def test_first_acquire_without_timeout_never_returns_false(
     client: aio.Client, peer: Peer, network: Network
@@ -199,18 +230,23 @@ async def test_silent_follower_never_hides_a_message(client: aio.Client, peer: P
         await subscription.get(0.1)
 
 
+@pytest.mark.parametrize("from_followers", [False, True])
 @connected()
 async def test_deadline_that_passes_between_requests_does_not_hide_a_message(
-    client: aio.Client, peer: Peer
+    client: aio.Client, peer: Peer, from_followers: bool
 ) -> None:
     peer.answers = Leader(peer, Code.OK, [5, 0, [ONE]])
     deadline = Deadline(0.01, asyncio.get_running_loop().time, "a read")
     await let_pass(0.1)
     assert deadline.left_s()  # the first request is always sent
-    assert await aio.Sub("n", 4, client)._read(4, deadline) == [5, 0, [ONE]]
+    assert await aio.Sub("n", 4, client, read_from_followers=from_followers)._read(4, deadline) == [
+        5,
+        0,
+        [ONE],
+    ]
     await let_pass(1)
     with pytest.raises(NoAnswer):
-        await aio.Sub("n", 4, client)._read(4, deadline)
+        await aio.Sub("n", 4, client, read_from_followers=from_followers)._read(4, deadline)
 
 
 @pytest.mark.slow
