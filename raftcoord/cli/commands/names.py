@@ -113,13 +113,14 @@ Examples:
 )
 @click.argument("name", default="")
 @click.option("--prefix", default="", help="Delete all objects with this name prefix, such as workers/.")
+@click.option("--all", "everything", is_flag=True, help="Delete all objects in the current namespace.")
 @click.option("--kind", type=click.Choice(DELETABLE_KINDS), help="Delete only objects of this kind.")
 @click.option(
     "--force", is_flag=True, help="Also delete objects that are in use, which disrupts their clients."
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @address_option
-def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None:
+def rm(name: str, prefix: str, everything: bool, kind: str | None, force: bool, yes: bool) -> None:
     """Delete objects by name or prefix.
 
     Deletes variables, queues, topics, events, schedules, semaphores and latches, after asking for
@@ -131,10 +132,10 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
 
     `raftcoord copy-from` restores deleted variables and queues from a backup, but no other objects.
     """
-    if bool(name) == bool(prefix):
-        raise click.UsageError("pass either a NAME or a non-empty --prefix")
-    selection = f"named {name}" if name else f"with the prefix {prefix}"
+    if bool(name) + bool(prefix) + everything != 1:
+        raise click.UsageError("pass either a NAME or a non-empty --prefix" + ", or only --all" * everything)
     with connected_client() as client:
+        selection = _describe_selection(name, prefix, client.namespace)
         viewer = Viewer(client.aio, Admin(cluster_addresses()))
         found = (
             client.run(viewer.get_by_key(client.aio.key_of(name))).objects
@@ -200,6 +201,14 @@ def _show_names(infos: list[ObjectInfo]) -> None:
         echo_best_effort(line, sys.stderr)
     if len(infos) > _NAMES_SHOWN_MAX:
         echo_best_effort(f"  and {len(infos) - _NAMES_SHOWN_MAX:,} more", sys.stderr)
+
+
+def _describe_selection(name: str, prefix: str, namespace: str | None) -> str:
+    if name or prefix:
+        return f"named {name}" if name else f"with the prefix {prefix}"
+    if namespace is None:
+        raise click.UsageError("--all requires a namespace, as in `raftcoord --namespace NAME rm --all`")
+    return f"in the namespace {namespace}"
 
 
 def _report_kept(infos: list[ObjectInfo], reason: str) -> None:
