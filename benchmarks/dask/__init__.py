@@ -1,5 +1,5 @@
 """Benchmarks of raftcoord's Dask-compatible objects against Dask's own.
 
-`objects`, `topics`, `handles` and `turn` also run under an old Dask release, in an environment without
+`turn` and the modules that it imports also run under an old Dask release, in an environment without
 raftcoord's dependencies, so they must not import raftcoord at module level.
 """

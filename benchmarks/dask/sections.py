@@ -51,6 +51,13 @@ SECTIONS: Final = {
         threads=2,
         ratio_max=1.0,
     ),
+    "contended": Section(
+        text="throughput of eight tasks on two workers that increment under one lock, or drain one queue",
+        count=2000,
+        unit="/s",
+        workers=("one", "two"),
+        threads=4,
+    ),
     "topics": Section(
         text="Pub/Sub throughput with 100 B messages, against a Dask release that still has them",
         count=5000,

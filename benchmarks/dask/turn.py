@@ -15,10 +15,11 @@ from typing import Any, Final
 
 from distributed import Client
 
-from benchmarks.dask import handles, objects, topics
+from benchmarks.dask import contended, handles, objects, topics
 
 SECTIONS: Final[dict[str, Callable[[Any, str, int], dict[str, list[float]]]]] = {
     "calls": objects.measure,
+    "contended": contended.measure,
     "topics": topics.measure,
     "handles": handles.measure,
 }

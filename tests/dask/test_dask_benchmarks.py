@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from distributed import Client
 
-from benchmarks.dask import handles, objects
+from benchmarks.dask import contended, handles, objects
 
 pytestmark = pytest.mark.slow
 
@@ -23,6 +23,11 @@ def test_dask_benchmark_times_each_call_locally_and_in_task(client: Client, syst
     times_ms = objects.measure(client, system, count=3)
     assert times_ms.keys() == CALLS
     assert all(len(times) == 3 and min(times) > 0 for times in times_ms.values())
+
+
+@pytest.mark.parametrize("system", ["raftcoord", "dask"])
+def test_dask_benchmark_runs_contended_jobs(client: Client, system: str) -> None:
+    assert contended.measure(client, system, count=16).keys() == {"locked increments", "draining a queue"}
 
 
 def test_thousands_of_dask_handles_share_one_client(client: Client) -> None:
