@@ -40,7 +40,7 @@ unit-tests: $(VENV)/.installed
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(PYTEST) $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
 
-test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed-uwsgi
+test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed-uwsgi $(VENV)/.installed-netcdf
 	$(PYTEST) $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
@@ -184,6 +184,11 @@ $(VENV)/.installed-docs: $(VENV)/.installed
 $(VENV)/.installed-schemathesis: $(VENV)/.created tests/http_api/schemathesis_requirements.txt
 	$(BIN)/python -m venv $(VENV)/schemathesis
 	$(VENV)/schemathesis/bin/pip --disable-pip-version-check --quiet install -r tests/http_api/schemathesis_requirements.txt
+	@touch $@
+
+# Not part of `dev`: only one slow test needs these, and `make test` must not depend on an HDF5 wheel.
+$(VENV)/.installed-netcdf: $(VENV)/.installed tests/dask/netcdf_requirements.txt
+	$(INSTALL) --requirement tests/dask/netcdf_requirements.txt
 	@touch $@
 
 # uWSGI has no wheels, so it stays out of `dev`: `make test` needs no C compiler. -O0 shortens the build.

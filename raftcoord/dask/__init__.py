@@ -4,7 +4,7 @@
 
 They take the same arguments and return the same values as Dask's classes, with synchronous and asynchronous
 clients, inside and outside tasks. Their state survives a crash of the Dask scheduler. `RaftcoordPlugin`
-passes the replica addresses to the workers.
+passes the replica addresses to the workers, and can redirect Dask's own classes to these.
 """
 
 from raftcoord.dask.event import Event

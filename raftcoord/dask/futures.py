@@ -31,6 +31,7 @@ logger = get_logger(__name__)
 
 SUBMIT_TIMEOUT_S: Final = 10.0  # how long a writer without a timeout waits for a key to reach the scheduler
 LOOKUP_TIMEOUT_MIN_S: Final = 10.0  # as in Dask, a short timeout limits only the wait for a value
+HOLDER_PREFIX: Final = "raftcoord-future-"
 _LOST: Final = "the Dask scheduler no longer has the result"
 
 
@@ -108,7 +109,7 @@ def _scheduler(client: Client) -> Any:
 
 
 def _new_holder() -> str:
-    return f"raftcoord-future-{uuid.uuid4().hex}"
+    return f"{HOLDER_PREFIX}{uuid.uuid4().hex}"
 
 
 class Lookup:

@@ -3,26 +3,37 @@
 Invariants:
   1. Creating, pickling or unpickling a handle sends no request to the Dask scheduler or to a replica.
   2. A handle wraps exactly one raftcoord handle, which tracks its grants.
+  3. A handle and its copies name the same object. The namespace is fixed when the handle is created or, if
+     none is set yet, when the handle is first used or pickled.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Coroutine, Generator, Iterable
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from distributed import Client
 
 from raftcoord.client import green
 from raftcoord.client.addresses import Addresses, parse_addresses
 from raftcoord.client.handle import Handle, without_defaults
+from raftcoord.client.logs import get_logger
 from raftcoord.dask import bridge
-from raftcoord.dask.names import store_name
+from raftcoord.dask.names import plain, store_name
+from raftcoord.dask.scopes import scopes
 from raftcoord.dask.shared_clients import Carried, shared_clients
+from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase
+
+logger = get_logger(__name__)
 
 _H = TypeVar("_H", bound=Handle)
 _S = TypeVar("_S", bound="DaskHandle[Any]")
 _T = TypeVar("_T")
+
+WARNED_MAX: Final = 1024  # beyond this many distinct warnings, the oldest may repeat
+_UNDECIDED: Final = ""  # never a valid namespace
 
 _open_lock = green.native_lock()
 
@@ -42,7 +53,7 @@ class DaskHandle(Generic[_H]):
     def __init__(
         self, name: Any = None, client: Client | None = None, address: str | Iterable[str] | None = None
     ) -> None:
-        self.name, self._store_name = store_name(name, self.KIND)
+        self.name, self._relative_name = store_name(name, self.KIND)
         self._init_state(client, address)
 
     def _init_state(self, client: Client | None, address: str | Iterable[str] | None) -> None:
@@ -50,6 +61,21 @@ class DaskHandle(Generic[_H]):
         self._address = None if address is None else parse_addresses(address)
         self._carried: Carried | None = None
         self._store: tuple[SyncClientBase, _H] | None = None
+        self._fixed_namespace: str | None = scopes.namespace(client) or _UNDECIDED
+
+    @property
+    def _namespace(self) -> str | None:
+        if self._fixed_namespace == _UNDECIDED:
+            self._fixed_namespace = scopes.namespace(self._dask_client)
+        return self._fixed_namespace
+
+    @property
+    def _store_name(self) -> Name:
+        return self._in_namespace(self._relative_name)
+
+    def _in_namespace(self, name: Name) -> Name:
+        """Return the name under which `raftcoord.Client(namespace=…)` would store `name`."""
+        return name if self._namespace is None else (self._namespace, name)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -72,14 +98,16 @@ class DaskHandle(Generic[_H]):
     # Pickling
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _wake, (type(self), self._options(), self._address, self._cluster_hint())
+        return _wake, (type(self), self._options(), *self._location())
 
     def _options(self) -> dict[str, Any]:
         """Return the constructor arguments that recreate this handle, except `client` and `address`."""
         return {"name": self.name}
 
-    def _cluster_hint(self) -> Carried | None:
-        return shared_clients.carry(self._address, self._carried)
+    def _location(self) -> tuple[Any, ...]:
+        """Return the last arguments of `_wake`. Earlier releases can load them if there is no namespace."""
+        cluster = self._address, shared_clients.carry(self._address, self._carried)
+        return cluster if self._namespace is None else (*cluster, self._namespace)
 
     # The underlying handle
 
@@ -96,6 +124,8 @@ class DaskHandle(Generic[_H]):
         """
         store = self._store
         if store is None or store[0].closed:
+            if self._namespace is None:
+                self._warn_of_namesakes()
             with green.when_free(_open_lock):
                 store = self._store
                 if store is None or store[0].closed:
@@ -103,6 +133,14 @@ class DaskHandle(Generic[_H]):
                     client = shared_clients.client(self._address, self._carried, outside=outside)
                     store = self._store = client, self._make(client)
         return store[1]
+
+    def _warn_of_namesakes(self) -> None:
+        """Warn if the application probably means another object than this one, which has no namespace."""
+        if (namespace := scopes.namespace(self._dask_client)) is not None:
+            _warn_of_missing_namespace(self.KIND, namespace)
+        name = getattr(self, "name", "")  # a MultiLock has none, and stores no data
+        if type(name) is not str:
+            _warn_of_enum_name(type(self).__name__, name)
 
     @property
     def _asynchronous(self) -> bool:
@@ -122,12 +160,44 @@ class DaskHandle(Generic[_H]):
             raise RuntimeError(f"{self!r} cannot block an event loop: use `async with`")
 
 
+@functools.lru_cache(maxsize=WARNED_MAX)
+def _warn_of_missing_namespace(kind: str, namespace: str) -> None:
+    logger.warning(
+        "dask_object_outside_namespace kind=%s namespace=%r text=%r",
+        kind,
+        namespace,
+        "the object was pickled or used without a namespace, so it is independent of new objects with the "
+        "same name: set the namespace in every process before creating objects",
+    )
+
+
+def _warn_of_enum_name(kind: str, name: Any) -> None:
+    if isinstance(name, tuple | list):
+        for part in name:
+            _warn_of_enum_name(kind, part)
+    elif isinstance(name, str) and name and str(name) != plain(name):
+        _warn_of_old_name(kind, str(name), plain(name))
+
+
+@functools.lru_cache(maxsize=WARNED_MAX)
+def _warn_of_old_name(kind: str, old: str, new: str) -> None:
+    logger.warning(
+        "dask_enum_name_changed name=%r old_name=%r text=%r",
+        new,
+        old,
+        f"releases before 0.6.0 stored this {kind} under the old name. To open that data, pass {old!r} in "
+        "place of the enum member; to silence this warning, pass the member's .value",
+    )
+
+
 def _wake(
     kind: type[DaskHandle[Any]],
     options: dict[str, Any],
     address: Addresses | None,
     carried: Carried | None,
+    namespace: str | None = None,
 ) -> DaskHandle[Any]:
     handle = kind(**without_defaults(kind, {**options, "address": address}))
     handle._carried = carried
+    handle._fixed_namespace = namespace
     return handle

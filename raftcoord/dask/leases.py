@@ -19,6 +19,8 @@ from raftcoord.client.call_owner import (
     owned_by_block_opener,
     owned_by_caller,
 )
+from raftcoord.client.handle import Handle
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import AcquirableHandle
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, check_blocking
@@ -306,7 +308,8 @@ class MultiLock(DaskLease[aio.MultiLock]):
         return {"names": self.names, **self._fenced_option}
 
     def _make(self, client: SyncClientBase) -> aio.MultiLock:
-        return aio.MultiLock(self._store_names, client.aio, fenced=self._is_fenced)
+        names = [self._in_namespace(name) for name in self._store_names]
+        return aio.MultiLock(names, client.aio, fenced=self._is_fenced)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None) -> Any:
         """Acquire the locks atomically. Otherwise identical to `Lock.acquire`.
@@ -335,6 +338,18 @@ class MultiLock(DaskLease[aio.MultiLock]):
     def locked(self) -> bool:
         """Return whether this handle holds its locks, without contacting the cluster."""
         return self._store is not None and self._store[1].locked()
+
+
+class StoredSemaphore(aio.Semaphore):
+    """A semaphore whose unfenced leases any thread or task can release, as in Dask."""
+
+    is_named = True  # set by the Dask handle, because a namespace hides that a name is generated
+
+    async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
+        if hold is None and not self._holdings.is_fenced:
+            # The oldest first: the release of a lost lease must not free a newer lease that is in use.
+            hold = self._holdings.newest_of(current_owner()) or next(iter(self._holdings), None)
+        await super()._release(hold, timeout)
 
 
 @public("raftcoord.dask")
@@ -378,7 +393,9 @@ class Semaphore(DaskLease[aio.Semaphore]):
         return {**super()._options(), "max_leases": self.max_leases}
 
     def _make(self, client: SyncClientBase) -> aio.Semaphore:
-        return aio.Semaphore(self.max_leases, self._store_name, client.aio, fenced=self._is_fenced)
+        semaphore = StoredSemaphore(self.max_leases, self._store_name, client.aio, fenced=self._is_fenced)
+        semaphore.is_named = Handle(self._relative_name, client.aio).is_named
+        return semaphore
 
     def __await__(self) -> Generator[Any, None, Semaphore]:
         yield from bridge.call_async(_register(self._object)).__await__()
@@ -409,7 +426,7 @@ class Semaphore(DaskLease[aio.Semaphore]):
         return self._acquire(seconds(timeout))
 
     def release(self) -> Any:
-        """Release a lease.
+        """Release a lease. Unless the semaphore is fenced, any thread can do so through the same handle.
 
         Return True, or False if the call timed out and is being retried in the background.
 

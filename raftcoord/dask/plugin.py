@@ -3,31 +3,43 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import functools
 import logging
 from collections.abc import Iterable
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
 
-from distributed import Status, WorkerPlugin
+from distributed import Client, Status, WorkerPlugin
 
 from raftcoord.client.addresses import Addresses, parse_addresses
+from raftcoord.client.client import resolve_namespace
 from raftcoord.client.timeouts import Timeout, parse_duration
-from raftcoord.dask import bridge
+from raftcoord.client.token_source import TokenSource
+from raftcoord.dask import bridge, redirection
 from raftcoord.dask.outbox import FLUSH_AT_EXIT_S, outboxes
+from raftcoord.dask.scheduler_plugin import ScopeKeeper, default_namespace
+from raftcoord.dask.scopes import Scope, configured_namespace, scopes
 from raftcoord.dask.shared_clients import WorkerSetup, close, configured, configured_addresses, shared_clients
+from raftcoord.protocol.addresses import is_local
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.public import public
 from raftcoord.sync.client import clients_in_use, holders_of
 from raftcoord.sync.loop_thread import loop_thread
 from raftcoord.sync.thread_calls import ThreadCall
 
+if TYPE_CHECKING:
+    from raftcoord import LocalCluster
+
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S: Final = 5.0  # after this, the worker starts unconnected
+_WARNING_LEAD_S: Final = 0.1  # Dask batches events, so the reply to a registration would overtake a warning
 _CANCEL_INTERVAL_S: Final = 0.1
 
 
 @public("raftcoord.dask")
-class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
+class RaftcoordPlugin(WorkerPlugin):
     """A Dask worker plugin that gives each worker process the replica addresses and a shared connection.
 
         client.register_plugin(RaftcoordPlugin("host1:7400,host2:7400,host3:7400"))
@@ -38,19 +50,44 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
     and `raftcoord.aio` objects that find no other client.
 
     Args:
-        addresses: the replica addresses, as "host:port,host:port,…". Defaults to `raftcoord.addresses` in the
-            Dask configuration.
+        addresses: the replica addresses, as "host:port,host:port,…", or a `raftcoord.LocalCluster`. Defaults
+            to `raftcoord.addresses` in the Dask configuration.
         session_ttl: the TTL of worker sessions. Defaults to `raftcoord.session-ttl` on the worker, or
             else in this process.
+        namespace: the namespace of this scheduler's Dask objects. Defaults to `raftcoord.namespace` in the
+            Dask configuration.
+        redirect: make Dask's own classes, such as `distributed.Lock`, create raftcoord's objects. Without a
+            namespace, the objects belong to the scheduler, and are deleted when it shuts down cleanly.
+        token: an access token, which is sent to the scheduler and the workers over Dask's connections.
+            Defaults to the `LocalCluster`'s token. Otherwise, each process uses its own `RAFTCOORD_TOKEN`.
 
     Raises:
-        ValueError: no addresses were given or configured.
+        ValueError: no addresses were given or configured, or the namespace or token is invalid.
     """
 
     name = "raftcoord"
-    _creator_ttl: Timeout = None  # missing from the pickles of earlier releases
+    # Missing from the pickles of earlier releases.
+    namespace: str | None = None
+    redirect = False
+    _creator_ttl: Timeout = None
+    _token: str | None = None
+    _scope: Scope | None = None  # set in the copy that workers get; earlier releases refuse to load it
 
-    def __init__(self, addresses: str | Iterable[str] | None = None, session_ttl: Timeout = None) -> None:
+    def __init__(
+        self,
+        addresses: str | Iterable[str] | LocalCluster | None = None,
+        session_ttl: Timeout = None,
+        *,
+        namespace: str | None = None,
+        redirect: bool = False,
+        token: str | None = None,
+    ) -> None:
+        from raftcoord.local.local_cluster import LocalCluster  # slow to import, and not needed on workers
+
+        if isinstance(addresses, LocalCluster):
+            token = addresses.token if token is None else token
+            addresses = addresses.addresses
+        TokenSource(token)  # validates it
         resolved = configured_addresses() if addresses is None else parse_addresses(addresses)
         if resolved is None:
             raise ValueError(
@@ -61,19 +98,43 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
         self.addresses: Addresses = resolved
         self.session_ttl = session_ttl
         self._creator_ttl = configured("session-ttl")
+        self.namespace = configured_namespace() if namespace is None else resolve_namespace(namespace)
+        self.redirect = redirect
+        self._token = token
+        shared_clients.set_token(resolved, token)
         shared_clients.suggest(resolved)
+        scopes.suggest(self.namespace, is_registered=False)
+        if self._needs_scope:
+            _handle_registrations()
+
+    @property
+    def _needs_scope(self) -> bool:
+        return self.redirect or self.namespace is not None
 
     def __repr__(self) -> str:
         return f"<RaftcoordPlugin {','.join(self.addresses)}>"
 
     async def setup(self, worker: Any) -> None:
         """Connect the worker's process to the cluster. Called by Dask."""
+        if self._needs_scope and self._scope is None:
+            raise RuntimeError(
+                "a RaftcoordPlugin with a namespace or redirect=True must also reach the scheduler and its "
+                "clients: create it in a client process, and pass it to Client.register_plugin"
+            )
+        scopes.assign(worker, self._scope)
+        redirection.update()
+        shared_clients.set_token(self.addresses, self._token)
         session_ttl = self.session_ttl or configured("session-ttl") or self._creator_ttl
         client = shared_clients.enter(worker, WorkerSetup(self.addresses, session_ttl, str(worker.name)))
         try:
             await bridge.call_async(client.aio.connect(CONNECT_TIMEOUT_S))
         except RaftcoordError as error:
             logger.warning("worker_starts_unconnected worker=%s error=%s", worker.address, error)
+            text = f"A Dask worker on {worker.ip} cannot connect to raftcoord: {error}"
+            if all(map(is_local, self.addresses)):
+                text += ". Workers on other machines need LocalCluster(host=…) or `raftcoord up --host`"
+            worker.log_event("warn", text)
+            await asyncio.sleep(_WARNING_LEAD_S)
 
     async def teardown(self, worker: Any) -> None:
         """Close the process's connection if its last worker stops with no task running. Called by Dask."""
@@ -89,6 +150,36 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
         await bridge.call_async(outboxes.drain(FLUSH_AT_EXIT_S))
         for client in unused:
             await asyncio.to_thread(close, client)
+
+
+@functools.cache
+def _handle_registrations() -> None:
+    """Add the plugin's type to the dispatch table of `Client.register_plugin`, which has no other hook."""
+    vars(Client)["_register_plugin"].register(
+        RaftcoordPlugin, lambda client, *arguments: client.sync(_register, client, *arguments)
+    )
+
+
+async def _register(client: Client, plugin: RaftcoordPlugin, name: str, idempotent: bool) -> Any:
+    """Register the plugin with the scheduler, the workers and this process. Return the workers' responses."""
+    try:
+        if not plugin._needs_scope:
+            return await client._register_worker_plugin(plugin, name, idempotent)
+        await client._register_scheduler_plugin(ScopeKeeper(), ScopeKeeper.name, idempotent=True)
+        scheduler_id = client._scheduler_identity["id"]
+        namespace = plugin.namespace or default_namespace(scheduler_id)
+        plugin = copy.copy(plugin)  # the original may be registered with another scheduler too
+        plugin._scope = Scope(scheduler_id, plugin.addresses, namespace, bool(plugin.redirect))
+        # Dask serializes the plugin and raises the workers' errors as usual, but calls our handler.
+        send = functools.partial(
+            client.scheduler.raftcoord_register, scope=plugin._scope._asdict(), token=plugin._token
+        )
+        proxy = SimpleNamespace(scheduler=SimpleNamespace(register_worker_plugin=send))
+        return await Client._register_worker_plugin(proxy, plugin, name, idempotent)
+    finally:
+        await scopes.fetch(client)
+        scopes.suggest(plugin.namespace, is_registered=True)
+        redirection.update()
 
 
 async def _cancel_calls_of_tasks(worker: Any) -> None:
@@ -113,3 +204,5 @@ async def _cancel_calls_of_tasks(worker: Any) -> None:
 def _forget_unless_replaced(worker: Any) -> None:
     if not any(isinstance(plugin, RaftcoordPlugin) for plugin in worker.plugins.values()):
         shared_clients.forget(worker)
+        scopes.assign(worker, None)
+        redirection.update()

@@ -198,7 +198,7 @@ class Sub(DaskHandle[StoredSub]):
     def __reduce__(self) -> tuple[Any, ...]:
         position = None if self._store is None else self._store[1].position
         offset = self._from_offset if position is None else position
-        return _wake, (self.name, offset, self._read_from_followers, self._address, self._cluster_hint())
+        return _wake, (self.name, offset, self._read_from_followers, *self._location())
 
     @property
     def missed(self) -> int:
@@ -260,10 +260,12 @@ def _wake(
     read_from_followers: bool,
     address: Addresses | None,
     carried: Carried | None,
+    namespace: str | None = None,
 ) -> Sub:
     sub: Sub = Sub.__new__(Sub)
     DaskHandle.__init__(sub, name, None, address)
     sub._from_offset = from_offset
     sub._read_from_followers = read_from_followers
     sub._carried = carried
+    sub._fixed_namespace = namespace
     return sub

@@ -79,7 +79,7 @@ class StoredVariable(aio.Variable):
         """Wait until the variable is set, and return its plain value or `Record`."""
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
         await self._wait_for_removal(deadline)
-        blob, revision = await self._call(Get(self._key), deadline.left_s())
+        blob, revision = await self._call(Get(self._key), deadline)
         value = decode(blob)
         self._update_cache(_CachedState(revision, value if isinstance(value, Record) else None))
         return value

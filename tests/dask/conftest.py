@@ -11,8 +11,9 @@ from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
 from raftcoord.dask import RaftcoordPlugin
+from raftcoord.dask.scopes import scopes
 from raftcoord.local.local_cluster import LocalCluster
-from tests.dask.dask_world import start_dask
+from tests.dask.dask_world import collect_warnings, start_dask
 
 SESSION_TTL = "5s"
 
@@ -33,6 +34,21 @@ def client(dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster) -> Iterat
     with dask.config.set({"raftcoord.addresses": raftcoord_cluster.address}), Client(dask_cluster) as client:
         client.wait_for_workers(2, timeout=120)
         yield client
+
+
+@pytest.fixture(autouse=True)
+def _forget_suggested_namespace() -> Iterator[None]:
+    yield
+    scopes.suggest(None, is_registered=False)
+
+
+@pytest.fixture
+def redirected(client: Client, raftcoord_cluster: LocalCluster, name: str) -> Iterator[list[str]]:
+    """Turn the redirection on for the shared workers. Yields the warnings that `client` receives."""
+    warned = collect_warnings(client)
+    client.register_plugin(RaftcoordPlugin(raftcoord_cluster, SESSION_TTL, namespace=name, redirect=True))
+    yield warned
+    client.register_plugin(RaftcoordPlugin(raftcoord_cluster, SESSION_TTL))
 
 
 @pytest.fixture

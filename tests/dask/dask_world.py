@@ -17,13 +17,15 @@ from tests.support.waiting import eventually
 NO_WORKERS_TIMEOUT: Final = "2m"
 
 
-def start_dask(workers: int = 2, **options: Any) -> DaskCluster:
+def start_dask(workers: int = 2, threads_per_worker: int = 4, **options: Any) -> DaskCluster:
     """Start a Dask cluster on free ports.
 
     A task that is pinned to a lost worker fails after a timeout. By default, Dask would wait indefinitely.
     """
     with dask.config.set({"distributed.scheduler.no-workers-timeout": NO_WORKERS_TIMEOUT}):
-        return DaskCluster(n_workers=workers, threads_per_worker=4, dashboard_address=":0", **options)
+        return DaskCluster(
+            n_workers=workers, threads_per_worker=threads_per_worker, dashboard_address=":0", **options
+        )
 
 
 def in_async_client(
@@ -51,3 +53,10 @@ def kill_worker(client: Client, address: str) -> None:
     """
     os.kill(worker_pids(client)[address], signal.SIGKILL)
     assert eventually(lambda: address not in client.scheduler_info()["workers"])
+
+
+def collect_warnings(client: Client) -> list[str]:
+    """Return a list that receives the warnings that the scheduler and the workers send to `client`."""
+    warned: list[str] = []
+    client.subscribe_topic("warn", lambda event: warned.append(event[1]))
+    return warned

@@ -19,6 +19,7 @@ import tempfile
 import threading
 import time
 import traceback
+import warnings
 from pathlib import Path
 
 import dask.config
@@ -64,7 +65,8 @@ CONFIG = {
 class World:
     """A Dask cluster, with one method per event."""
 
-    def __init__(self, make_plugin):
+    def __init__(self, make_plugin, redirect):
+        self.redirect = redirect
         self.make_plugin = make_plugin
         self.workloads = []
         self.running = contextlib.ExitStack()
@@ -91,7 +93,9 @@ class World:
         by_name = sorted(self.client.nthreads(), key=lambda address: workers[address].name)
         self.victim, other = rng.sample(by_name, 2)
         self.victim_name = workers[self.victim].name
-        self.workloads = [Workload(module, Path(f"{directory}-{module}")) for module in (DASKS, OURS)]
+        self.workloads = [
+            Workload(module, Path(f"{directory}-{module}"), self.redirect) for module in (DASKS, OURS)
+        ]
         workload_seed = rng.random()
         try:
             for workload in self.workloads:
@@ -178,7 +182,7 @@ class World:
         self.start()
 
 
-def run_seed(seed, events, plugin_class):
+def run_seed(seed, events, plugin_class, redirect):
     """Print each step's outcome, and return whether raftcoord kept its invariants."""
     rng, is_clean = random.Random(seed), True
     # Spawned and forked workers exit differently. Spawning is the default, but takes much more CPU time.
@@ -189,7 +193,9 @@ def run_seed(seed, events, plugin_class):
         raftcoord.Client(store.address),
         dask.config.set(CONFIG | {"distributed.worker.multiprocessing-method": start_method}),
     ):
-        world = World(lambda **options: plugin_class(store.address, **options))
+        # An explicit namespace, because the objects must outlive their scheduler.
+        scope = {"redirect": True, "namespace": "lifecycle"} if redirect else {}
+        world = World(lambda **options: plugin_class(store.address, **scope, **options), redirect)
         with world.running:
             world.start()
             for number, event in enumerate(events or rng.sample(EVENTS, STEPS)):
@@ -215,12 +221,16 @@ def main():
     parser.add_argument("--first-seed", type=int, default=random.randrange(10**9), help="default: random")
     parser.add_argument("--events", nargs="+", choices=EVENTS, help="run these instead of drawing events")
     parser.add_argument("--broken", action="store_true", help="use a plugin that must fail the suite")
+    parser.add_argument("--redirect", action="store_true", help="reach raftcoord through Dask's own classes")
     options = parser.parse_args()
+    warnings.filterwarnings("ignore", "Dask's own")  # the comparison uses them on purpose
+    plugin_class = ClosingPlugin if options.broken else RaftcoordPlugin
     clean = 0
     for seed in range(options.first_seed, options.first_seed + options.seeds):
-        print(f'seed {seed}; replay: make dask-lifecycle LIFECYCLE_ARGS="--first-seed {seed}"', flush=True)
+        replay = f"--first-seed {seed}" + " --redirect" * options.redirect
+        print(f'seed {seed}; replay: make dask-lifecycle LIFECYCLE_ARGS="{replay}"', flush=True)
         try:
-            clean += run_seed(seed, options.events, ClosingPlugin if options.broken else RaftcoordPlugin)
+            clean += run_seed(seed, options.events, plugin_class, options.redirect)
         except Exception:  # the seed counts as failed
             traceback.print_exc(file=sys.stdout)
     print(f"{clean} of {options.seeds} seeds are clean")

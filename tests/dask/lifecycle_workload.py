@@ -12,6 +12,7 @@ import uuid
 
 from distributed import CancelledError, Future
 
+import raftcoord.dask
 from tests.support.waiting import eventually
 
 OURS, DASKS = "raftcoord.dask", "distributed"
@@ -44,12 +45,16 @@ def most_at_once(writers):
 class Objects:
     """One step's objects, and the tasks that use them."""
 
-    def __init__(self, module, directory):
-        self.module, self.directory = module, directory
+    def __init__(self, module, directory, redirect):
+        self.module, self.directory, self.redirect = module, directory, redirect
 
     def make(self, kind, name, **options):
-        kind = getattr(importlib.import_module(self.module), kind)
-        return kind(name=f"{self.directory.name}-{name}", **options)
+        create = getattr(importlib.import_module(DASKS if self.redirect else self.module), kind)
+        if self.redirect and self.module == DASKS:
+            create = type(kind, (create,), {})  # a subclass is not redirected
+        made = create(name=f"{self.directory.name}-{name}", **options)
+        assert isinstance(made, getattr(raftcoord.dask, kind)) == (self.module == OURS)
+        return made
 
     def hold(self, kind):
         writer = uuid.uuid4().hex
@@ -73,10 +78,10 @@ class Objects:
 class Workload:
     """Puts tasks into critical sections and waits, and checks the outcome after an event has hit them."""
 
-    def __init__(self, module, directory):
+    def __init__(self, module, directory, redirect):
         directory.mkdir()
         self.module, self.directory = module, directory
-        self.objects = Objects(module, directory)
+        self.objects = Objects(module, directory, redirect)
         self.holders = []
 
     def start(self, client, victim, other, rng):

@@ -173,3 +173,17 @@ def test_killed_dask_worker_does_not_keep_lock_it_waited_for(client: Client, nam
     seat.release()
     assert Lock(name).acquire(timeout=60)
     assert Semaphore(1, name).acquire(timeout=60)
+
+
+def test_any_thread_releases_dask_semaphore_unless_it_is_fenced(client: Client, name: str) -> None:
+    seats, fenced = Semaphore(2, name), Semaphore(2, name, fenced=True)
+    with ThreadPoolExecutor(1) as pool:
+        assert seats.acquire()
+        with seats:
+            assert pool.submit(seats.release).result()
+            assert seats.get_value() == 1
+        with pytest.raises(ValueError, match="too often"):
+            pool.submit(seats.release).result()
+        with fenced, pytest.raises(ValueError, match="not held"):
+            pool.submit(fenced.release).result()
+    assert seats.get_value() == 0

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import inspect
+import sys
+import types
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import dask_drain_queue
@@ -44,6 +47,28 @@ def killer(raftcoord_cluster: LocalCluster) -> Iterator[Killer]:
     raftcoord_cluster.heal()
 
 
+@pytest.fixture(
+    autouse=True, params=["raftcoord.dask", pytest.param("dask.distributed", marks=pytest.mark.slow)]
+)
+def _imports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Also run each example as it would be written for Dask, with the redirection on."""
+    if request.param == "raftcoord.dask":
+        yield
+        return
+    warned = request.getfixturevalue("redirected")
+    for name in [name for name in globals() if name.startswith("dask_")]:
+        source = inspect.getsource(sys.modules[name]).replace(", fenced=True", "")
+        example = types.ModuleType(
+            f"original_{name}"
+        )  # not importable, so workers get its functions by value
+        exec(source.replace("from raftcoord.dask import", "from dask.distributed import"), vars(example))
+        monkeypatch.setitem(globals(), name, example)
+    yield
+    assert not [
+        text for text in warned if "'bench" not in text
+    ]  # the benchmark tests leave Dask's own objects
+
+
 def meet(number: int) -> None:
     """Make the first two tasks read before either of them writes."""
     if number in (0, 1):
@@ -81,13 +106,11 @@ def test_dask_tutorial_loses_no_update_under_lock(client: Client, killer: Killer
     assert last == 11
 
 
-@pytest.mark.parametrize(
-    "drained", [dask_drain_queue.drained_without_lock, dask_drain_queue.drained_under_lock]
-)
+@pytest.mark.parametrize("drained", ["drained_without_lock", "drained_under_lock"])
 def test_dask_queue_delivers_each_item_once_across_failover(
-    client: Client, killer: Killer, drained: Callable[[Client, Killer], list[list[int]]]
+    client: Client, killer: Killer, drained: str
 ) -> None:
-    shares = drained(client, killer)
+    shares = getattr(dask_drain_queue, drained)(client, killer)
     assert sorted(item for share in shares for item in share) == [*range(dask_drain_queue.ITEMS)]
     assert all(share == sorted(share) for share in shares), "a consumer received items out of order"
 

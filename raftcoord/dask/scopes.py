@@ -1,0 +1,108 @@
+"""Finds the namespace and the redirection that the plugin has set for the caller's Dask scheduler.
+
+A worker learns them from its plugin. A Dask client learns them from the scheduler's identity, which Dask
+fetches when the client connects, and every two seconds from then on.
+
+Invariants:
+  1. A scope belongs to one scheduler, and never applies to the clients or tasks of another scheduler.
+  2. A lookup sends no request.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from distributed import Client, Status, Worker
+
+from raftcoord.client.addresses import Addresses
+from raftcoord.client.client import resolve_namespace
+from raftcoord.dask import bridge
+from raftcoord.dask.shared_clients import configured
+
+IDENTITY_KEY: Final = "raftcoord"
+
+
+class Scope(NamedTuple):
+    """Where one scheduler's objects are stored, and whether Dask's own classes create them."""
+
+    scheduler_id: str
+    addresses: Addresses
+    namespace: str
+    redirects: bool
+
+
+class Scopes:
+    """The scopes that this process knows."""
+
+    def __init__(self) -> None:
+        self._by_server: WeakKeyDictionary[Any, Scope] = WeakKeyDictionary()  # workers and schedulers
+        self._suggested: str | None = None
+        self._is_suggestion_registered = False
+
+    def current(self, client: Client | None = None) -> Scope | None:
+        """Return the scope of `client`, or by default of the caller's worker or Dask client."""
+        if client is None and (worker := bridge.current_worker()) is not None:
+            return self._by_server.get(worker)
+        if (client := client or bridge.known_client()) is not None:
+            return _scope_of(client)
+        # A thread that a task has started does not know its worker.
+        return next((scope for server, scope in self._running() if isinstance(server, Worker)), None)
+
+    def namespace(self, client: Client | None = None) -> str | None:
+        """Return the namespace for a new handle. Raises TypeError or ValueError for a bad configuration."""
+        client = client if bridge.is_open(client) else None
+        if (scope := self.current(client)) is not None:
+            return scope.namespace
+        if self._is_suggestion_registered and (bridge.current_worker() or client or bridge.known_client()):
+            return configured_namespace()  # invariant 1
+        return self._suggested or configured_namespace()
+
+    def suggest(self, namespace: str | None, *, is_registered: bool) -> None:
+        """Apply the newest plugin's namespace until it is registered, and later without a Dask client."""
+        self._suggested, self._is_suggestion_registered = namespace, is_registered
+
+    def assign(self, server: Any, scope: Scope | None) -> None:
+        """Set or clear the scope of a worker or scheduler in this process."""
+        by_server = self._by_server.copy()  # task threads may be iterating
+        previous = by_server.pop(server, None)
+        if scope is not None:
+            by_server[server] = scope
+        self._by_server = by_server
+        if (either := scope or previous) is not None:
+            _tell_clients(either.scheduler_id, scope)
+
+    async def fetch(self, client: Client) -> None:
+        """Ask the scheduler for its scope, without waiting for Dask's next update."""
+        await client._update_scheduler_info()
+        _tell_clients(client._scheduler_identity.get("id"), _scope_of(client))
+
+    def any_redirects(self) -> bool:
+        """Whether any Dask client, worker or scheduler in this process needs the redirection."""
+        known = [*map(_scope_of, list(Client._instances)), *(scope for _, scope in self._running())]
+        return any(scope is not None and scope.redirects for scope in known)
+
+    def _running(self) -> list[tuple[Any, Scope]]:
+        return [item for item in self._by_server.items() if item[0].status is not Status.closed]
+
+
+def _scope_of(client: Client) -> Scope | None:
+    fields = client._scheduler_identity.get(IDENTITY_KEY)
+    return None if fields is None else Scope(*(fields[name] for name in Scope._fields))
+
+
+def _tell_clients(scheduler_id: str, scope: Scope | None) -> None:
+    for client in list(Client._instances):
+        if client._scheduler_identity.get("id") == scheduler_id:
+            client._scheduler_identity[IDENTITY_KEY] = None if scope is None else scope._asdict()
+
+
+def configured_namespace() -> str | None:
+    """Return `raftcoord.namespace` from the Dask configuration. Raises TypeError or ValueError."""
+    namespace = configured("namespace")
+    if type(namespace) is int:  # Dask parses DASK_RAFTCOORD__NAMESPACE=$SLURM_JOB_ID as a number
+        namespace = str(namespace)
+    return resolve_namespace(namespace or False)
+
+
+scopes: Final = Scopes()

@@ -1,0 +1,234 @@
+"""The plugin's namespace and token, and the redirection of Dask's own classes."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import pickle
+import re
+import shlex
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import dask.config
+import distributed
+import pytest
+from distributed import Client, Event, Lock, MultiLock, Queue, Semaphore, Variable
+from distributed.diagnostics.plugin import InstallPlugin
+
+import raftcoord
+from raftcoord import dask as ours
+from raftcoord.dask import RaftcoordPlugin, scheduler_plugin
+from raftcoord.dask.handle import DaskHandle
+from tests.dask.dask_world import collect_warnings, in_async_client, start_dask
+from tests.integration.processes import CLI
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:(Pub|Sub) .*deprecated")]
+
+CLASSES = (Variable, Queue, Event, Lock, Semaphore, MultiLock)
+
+
+@contextlib.contextmanager
+def dask_client(plugin=None, workers=1):
+    with (
+        start_dask(workers, processes=False, protocol="tcp", host="127.0.0.1") as cluster,
+        Client(cluster) as client,
+    ):
+        client.warned = collect_warnings(client)
+        if plugin is not None:
+            client.register_plugin(plugin)
+        yield client
+
+
+def run(client, *call):
+    return client.submit(*call, pure=False).result(60)
+
+
+def is_redirected():
+    return isinstance(Lock(), DaskHandle)
+
+
+def is_warned(client, text):
+    return eventually(lambda: any(text in warning for warning in client.warned))
+
+
+def stored_kinds(store, namespace):
+    with raftcoord.Client(store.address, namespace=namespace, set_as_default=False) as client:
+        return sorted(info.kind for info in client.names())
+
+
+def use_every_kind(module_name="distributed"):
+    module = sys.modules[module_name]
+    with module.Lock(), module.MultiLock(["a", "b"]), module.Semaphore(2), module.Semaphore(2, "x"):
+        module.Variable().set(1)
+        module.Queue(("x", 1.5)).put(1)
+        module.Event("x").set()
+        subscription = copy.copy(module.Sub("x"))
+        module.Pub("x").put(1)
+        assert subscription.get(60) == 1
+
+
+EVERY_KIND = [
+    "event",
+    "queue",
+    "semaphore",
+    "topic",
+    "variable",
+]  # locks and unnamed semaphores leave nothing
+
+
+def test_dasks_classes_create_our_objects_in_client_task_and_thread(client, redirected):
+    def create():
+        return [kind() for kind in CLASSES]
+
+    def create_in_thread():
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(create).result()
+
+    for objects in (create(), run(client, create), run(client, create_in_thread)):
+        for kind, made in zip(CLASSES, objects, strict=True):
+            assert isinstance(made, kind)
+            assert isinstance(made, getattr(ours, kind.__name__))
+    with Lock("x") as lock:
+        assert lock.get_value() == 1
+        assert run(client, lambda: (Lock("x").locked(), ours.Lock("x").locked())) == (True, True)
+
+
+def test_asynchronous_second_client_in_process_is_redirected(dask_cluster, redirected):
+    async def read(client):
+        async with Lock("x"):
+            assert await (await Queue("x")).get(timeout=60) == 1
+
+    ours.Queue("x").put(1)
+    in_async_client(dask_cluster, read)
+
+
+def test_only_the_option_patches_dask_and_unregistering_restores_it(raftcoord_cluster, name):
+    def patchable():
+        return (
+            [kind.__init__ for kind in CLASSES],
+            Client._unregister_worker_plugin,
+            hasattr(distributed, "Pub"),
+        )
+
+    before = patchable()
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=name), workers=0) as client:
+        assert patchable() == before
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, redirect=True))
+        client.cluster.scale(1)
+        assert run(client, is_redirected)
+        variable = Variable("x")
+        variable.set(1)
+        client.unregister_worker_plugin("raftcoord")
+        assert patchable() == before
+        assert is_warned(client, "Existing objects stay in raftcoord's namespace 'dask/")
+        Variable("x").set(2)
+        assert run(client, lambda: (variable.get(), Variable("x").get())) == (1, 2)
+
+
+def test_each_scheduler_in_process_has_its_own_names(raftcoord_cluster, name):
+    plugin = RaftcoordPlugin(raftcoord_cluster, redirect=True)
+    with (
+        dask_client() as plain,
+        dask_client(plugin) as first,
+        dask_client(plugin) as second,
+        dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=name, redirect=True)) as named,
+    ):
+        variables = {client: Variable("x", client) for client in (plain, first, second, named)}
+        for client, variable in variables.items():
+            variable.set(client.id)
+        for client, variable in variables.items():
+            assert run(client, lambda: Variable("x").get(30)) == run(client, variable.get, 30) == client.id
+            assert run(client, is_redirected) == (client is not plain)
+            assert not client.warned
+        assert ours.Variable("x", plain)._namespace is None
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_clean_shutdown_deletes_only_default_namespace(raftcoord_cluster, name, is_explicit):
+    plugin = RaftcoordPlugin(raftcoord_cluster, namespace=name if is_explicit else None, redirect=True)
+    with dask_client(plugin) as client:
+        namespace = plugin.namespace or f"dask/{client.cluster.scheduler.id}"
+        run(client, use_every_kind)
+        client.register_plugin(plugin)
+        assert stored_kinds(raftcoord_cluster, namespace) == EVERY_KIND
+        assert not client.warned
+    assert stored_kinds(raftcoord_cluster, namespace) == (EVERY_KIND if is_explicit else [])
+
+
+def test_failed_cleanup_logs_command_that_finishes_it(raftcoord_cluster, name, monkeypatch, caplog):
+    monkeypatch.setattr(scheduler_plugin, "CLEANUP_TIMEOUT_S", 0)
+    bystander = ours.Variable(name, address=raftcoord_cluster.address)
+    bystander.set(1)
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, redirect=True), workers=0) as client:
+        namespace = f"dask/{client.cluster.scheduler.id}"
+        use_every_kind()
+    arguments = shlex.split(re.search("delete it with: raftcoord (.*).", caplog.text)[1])
+    subprocess.run([*CLI, *arguments, "--yes"], check=True)
+    assert stored_kinds(raftcoord_cluster, namespace) == []
+    without_namespace = [*CLI, *arguments[2:], "--yes"]
+    assert subprocess.run(without_namespace, check=False).returncode == 2
+    assert bystander.get(0) == 1
+
+
+def test_dasks_own_objects_keep_working_and_warn(raftcoord_cluster):
+    class Derived(Lock):
+        pass
+
+    with dask_client() as client, Lock("held") as held:
+        early, pickled = Variable("early"), pickle.dumps(Lock("pickled"))
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, redirect=True))
+        assert is_warned(client, "Lock or Semaphore 'held'")
+        assert run(client, held.locked)
+        run(client, early.set, 1)
+        assert early.get(30) == 1
+        with Derived("derived"), pickle.loads(pickled):  # noqa: S301 - trusted data
+            assert all(is_warned(client, repr(name)) for name in ("early", "derived", "pickled"))
+        client.register_plugin(InstallPlugin(lambda: None, restart_workers=False))
+        assert stored_kinds(raftcoord_cluster, f"dask/{client.cluster.scheduler.id}") == []
+
+
+SECOND_CLIENT = """
+import sys
+from distributed import Client, Lock
+with Client(sys.argv[1]) as client:
+    with Lock("x"):
+        client.submit(abs, 1).result()
+    from raftcoord import dask
+    print(dask.Lock("x", address=sys.argv[2]).locked())
+    client.register_plugin(dask.RaftcoordPlugin(sys.argv[2], redirect=True))
+    print(Lock("x").locked())
+    client.unregister_worker_plugin("raftcoord")
+    print(Lock("x").locked())
+"""
+
+
+def test_second_client_process_is_warned_until_it_registers(raftcoord_cluster):
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, redirect=True)) as client, Lock("x"):
+        command = [sys.executable, "-c", SECOND_CLIENT, client.scheduler.address, raftcoord_cluster.address]
+        second = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert second.stdout.split() == ["True", "True", "False"], second.stderr
+        assert "UserWarning: Dask's own Lock or Semaphore 'x'" in second.stderr
+        assert is_warned(client, "'x'")
+        assert not is_redirected()
+
+
+def test_handle_and_its_copies_keep_their_namespace(client, name, caplog):
+    outside = pickle.dumps(ours.Variable(name))
+    with dask.config.set({"raftcoord.namespace": 17}):
+        inside = ours.Variable(name)
+        pickle.loads(outside).set("outside")  # noqa: S301 - trusted data
+    run(client, inside.set, "inside")
+    assert [ours.Variable(each).get(0) for each in (name, ("17", name))] == ["outside", "inside"]
+    assert "dask_object_outside_namespace" in caplog.text
+    assert len(ours.Variable(name).__reduce__()[1]) == 4, "earlier releases accept no further argument"
+
+
+def test_prefix_token_covers_every_object_and_stays_out_of_pickles():
+    with raftcoord.LocalCluster(1, host="127.0.0.1") as store:
+        token = raftcoord.Admin(store.address, secret=store.secret).add_token("team", write=["team/"])
+        with dask_client(RaftcoordPlugin(store.address, namespace="team", token=token)) as client:
+            run(client, use_every_kind, "raftcoord.dask")
+            assert token.encode() not in pickle.dumps([ours.Lock(), client.scheduler_info()])
