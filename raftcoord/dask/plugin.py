@@ -71,6 +71,7 @@ class RaftcoordPlugin(WorkerPlugin):
     redirect = False
     _creator_ttl: Timeout = None
     _token: str | None = None
+    _is_temporary = False  # whether the cluster discards its data when it stops
     _scope: Scope | None = None  # set in the copy that workers get; earlier releases refuse to load it
 
     def __init__(
@@ -86,6 +87,7 @@ class RaftcoordPlugin(WorkerPlugin):
 
         if isinstance(addresses, LocalCluster):
             token = addresses.token if token is None else token
+            self._is_temporary = addresses._directory.temporary
             addresses = addresses.addresses
         TokenSource(token)  # validates it
         resolved = configured_addresses() if addresses is None else parse_addresses(addresses)
@@ -172,7 +174,10 @@ async def _register(client: Client, plugin: RaftcoordPlugin, name: str, idempote
         plugin._scope = Scope(scheduler_id, plugin.addresses, namespace, bool(plugin.redirect))
         # Dask serializes the plugin and raises the workers' errors as usual, but calls our handler.
         send = functools.partial(
-            client.scheduler.raftcoord_register, scope=plugin._scope._asdict(), token=plugin._token
+            client.scheduler.raftcoord_register,
+            scope=plugin._scope._asdict(),
+            token=plugin._token,
+            is_temporary=plugin._is_temporary,
         )
         proxy = SimpleNamespace(scheduler=SimpleNamespace(register_worker_plugin=send))
         return await Client._register_worker_plugin(proxy, plugin, name, idempotent)

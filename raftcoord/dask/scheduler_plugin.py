@@ -24,6 +24,7 @@ from raftcoord.dask import redirection
 from raftcoord.dask.futures import HOLDER_PREFIX
 from raftcoord.dask.scopes import IDENTITY_KEY, Scope, scopes
 from raftcoord.objects.client.names_handle import NameListing
+from raftcoord.protocol.errors import NotConnected
 
 logger = get_logger(__name__)
 
@@ -62,7 +63,7 @@ class ScopeKeeper(SchedulerPlugin):
         self._scheduler = scheduler
         self._scope: Scope | None = None
         self._plugin_name: str | None = None
-        self._tokens_for_cleanup: dict[Addresses, str | None] = {}
+        self._to_clean: dict[Addresses, tuple[str | None, bool]] = {}
         self._warned: dict[str, dict[str, set[str]]] = {}  # object names, by client and kind
         identity = scheduler.handlers["identity"]
 
@@ -89,14 +90,20 @@ class ScopeKeeper(SchedulerPlugin):
         self._scheduler.handlers[operation] = observed
 
     async def _register(
-        self, plugin: bytes, name: str, idempotent: bool, scope: dict[str, Any], token: str | None
+        self,
+        plugin: bytes,
+        name: str,
+        idempotent: bool,
+        scope: dict[str, Any],
+        token: str | None,
+        is_temporary: bool,
     ) -> Any:
         """Register the worker plugin and its scope in one step, so that concurrent calls keep invariant 1."""
         if idempotent and name in self._scheduler.worker_plugins:
             return {}
         new = Scope(**scope)._replace(addresses=tuple(scope["addresses"]))
         if new.namespace == default_namespace(self._scheduler.id):
-            self._tokens_for_cleanup[new.addresses] = token
+            self._to_clean[new.addresses] = token, is_temporary
         self._plugin_name = name
         self._change_scope(new)
         self._report_existing_objects()
@@ -157,13 +164,14 @@ class ScopeKeeper(SchedulerPlugin):
 
     async def close(self) -> None:
         namespace = default_namespace(self._scheduler.id)
-        for addresses, token in self._tokens_for_cleanup.items():
+        for addresses, (token, is_temporary) in self._to_clean.items():
             try:
                 async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                     held = await _delete_objects(addresses, namespace, token)
                 problem = f"{held} semaphores are still held" if held else None
             except Exception as error:
-                problem = repr(error)
+                # At exit, a temporary LocalCluster stops first, and takes its data with it.
+                problem = None if is_temporary and isinstance(error, NotConnected) else repr(error)
             if problem is not None:
                 logger.warning(
                     "dask_namespace_left error=%s text=%r",

@@ -173,6 +173,17 @@ def test_failed_cleanup_logs_command_that_finishes_it(raftcoord_cluster, name, m
     assert bystander.get(0) == 1
 
 
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_stopped_cluster_is_reported_only_if_it_keeps_data(tmp_path, is_stored, monkeypatch, caplog):
+    monkeypatch.setattr(scheduler_plugin, "CONNECT_TIMEOUT_S", 0.1)
+    with (
+        dask_client(workers=0) as client,
+        raftcoord.LocalCluster(1, tmp_path if is_stored else None) as store,
+    ):
+        client.register_plugin(RaftcoordPlugin(store, redirect=True))
+    assert ("dask_namespace_left" in caplog.text) == is_stored
+
+
 def test_dasks_own_objects_keep_working_and_warn(raftcoord_cluster):
     class Derived(Lock):
         pass
