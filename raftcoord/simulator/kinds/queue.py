@@ -279,7 +279,8 @@ async def _prefetch(caller: Caller, step: Step, value: str) -> None:
         claim = claims.pop()
         await asyncio.sleep(step.hold_ms / 1000)
         if position == step.count:
-            await caller.call(step, "nack", claim.value, claim.nack(0))
+            failure = claim.__aexit__(ValueError, ValueError(claim.value), None)
+            await caller.call_inline(step, "nack", claim.value, failure)
         else:
             record = await caller.call_inline(step, "ack", claim.value, claim.__aexit__(None, None, None))
             record.outcome = Outcome.UNKNOWN  # the acknowledgement is only queued
