@@ -14,6 +14,7 @@ from celery.worker import control
 from celery.worker.consumer.connection import Connection
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
+from celery.worker.state import revoked
 from kombu.serialization import prepare_accept_content
 
 from raftcoord import ValueTooLarge, aio
@@ -49,7 +50,7 @@ def prepare(app: Any) -> None:
     events.worker_exchanges.add(app.conf.event_exchange)
     prefork.process_destructor = _end_pool_process
     Connection.info = _redacted_connection_info
-    Request.maybe_expire = lambda request: expire_unless_notice(_maybe_expire, request)
+    Request.maybe_expire = lambda request: expire_unless_notice(_maybe_expire, request, revoked)
     Mingle.send_hello = _send_hello_that_fits
     # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}

@@ -272,6 +272,28 @@ def test_celery_worker_reports_revoked_delayed_task_even_if_it_missed_the_comman
     assert runs_in(tmp_path) == ["revoked:a:False", "revoked:b:False"]
 
 
+def test_celery_worker_sends_event_for_revoked_delayed_task(shop, tmp_path):
+    with worker(shop, tmp_path, "-Psolo", "-E"), shop.connection() as connection:
+        assert eventually(lambda: shop.control.ping(["w@test"]))
+        result, seen = shop.tasks["do"].apply_async(["a"], countdown=3600), []
+        receiver = shop.events.Receiver(connection, handlers={"task-revoked": seen.append})
+        receiver.on_consume_ready = lambda *_, **__: result.revoke()
+        deadline = time.monotonic() + WAIT_S  # heartbeats restart the receiver's timeout
+        for _ in receiver.itercapture(timeout=WAIT_S):
+            if seen or time.monotonic() > deadline:
+                break
+    assert [(event["uuid"], event["expired"]) for event in seen] == [(result.id, False)]
+
+
+def test_celery_worker_discards_revoked_delayed_task_whose_id_it_evicts(shop, tmp_path):
+    forgetful = {"CELERY_WORKER_REVOKES_MAX": "1", "CELERY_WORKER_REVOKE_EXPIRES": "1e-9"}
+    with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1", **forgetful):
+        assert eventually(lambda: shop.control.ping(["w@test"]))
+        shop.tasks["do"].apply_async(["a"], countdown=3600).revoke()
+        assert eventually(lambda: runs_in(tmp_path) and queue_of(shop).unfinished() == 0)
+    assert [run.partition(":")[0] for run in runs_in(tmp_path)] == ["revoked"]
+
+
 def test_celery_revoke_of_delayed_task_respects_destination(shop, tmp_path):
     with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1"):
         assert eventually(lambda: shop.control.ping(["w@test"]))
