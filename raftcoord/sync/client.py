@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, Literal, Self, TypeVar, overload
 from raftcoord.client import client as aio_client
 from raftcoord.client import green
 from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
-from raftcoord.client.call_owner import Owner
+from raftcoord.client.call_owner import Owner, is_running
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope, propagate_scopes_to_threads
@@ -32,6 +32,7 @@ from raftcoord.sync.loop_thread import (
     call,
     is_abandoned_at_exit,
     is_exiting,
+    is_exiting_thread,
     loop_thread,
     mark_exiting,
     runs_user_code,
@@ -268,10 +269,14 @@ async def _close_unless_held(client: aio_client.AsyncClientBase) -> None:
 
 
 def _may_use_holds(owner: Owner) -> bool:
-    """Like `runs_user_code`, but a finished task's holds count as used by the other tasks of its loop."""
+    """Whether work may continue under an owner's holds, in a session that stays open at exit.
+
+    This is wider than `runs_user_code`, because nothing stops a blocked thread's call: a waiting put, or a
+    coroutine in `Client.run`, would write beside the next holder. Any task may use a finished task's holds.
+    """
     if isinstance(owner, asyncio.Future):
-        return owner.get_loop().is_running() and owner.get_loop() is not loop_thread().loop
-    return runs_user_code(owner)
+        return owner.get_loop().is_running()
+    return not is_exiting_thread(owner) and is_running(owner)
 
 
 call_at_exit(_close_all)

@@ -311,10 +311,15 @@ def runs_user_code(owner: Owner) -> bool:
     if isinstance(owner, asyncio.Future):
         loop = owner.get_loop()
         return not owner.done() and loop.is_running() and loop is not loop_thread().loop
-    if owner in (_process_state.exiting_thread, threading.main_thread()):
+    if is_exiting_thread(owner):
         return False
     frame = sys._current_frames().get(owner.ident or 0)  # None for a greenlet
     return frame is not None and frame.f_code is not call.__code__ and is_running(owner)
+
+
+def is_exiting_thread(owner: Owner) -> bool:
+    """At exit, whether a thread has nothing left to run but exit handlers."""
+    return owner in (_process_state.exiting_thread, threading.main_thread())
 
 
 def is_exiting() -> bool:

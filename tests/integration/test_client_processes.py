@@ -370,3 +370,46 @@ for name in ("lock", "kept"):
         assert not any(info.waiting for info in client.names())
         assert held == [*([] if can_list else ["flag"]), "foreign", "kept", "kept"]
         assert sorted(item.deliveries for item in raftcoord.Queue("jobs").items()) == [0, 1]
+
+
+def test_session_left_open_keeps_locks_under_which_calls_continue(cluster: LocalCluster) -> None:
+    process = script(
+        """
+import asyncio, sys, threading, time
+from raftcoord import Client, Lock, Queue, aio
+client = Client(sys.argv[1], namespace="exit-calls", session_ttl="1m")
+inside = threading.Semaphore(0)
+
+def hold(name, work):
+    with Lock(name):
+        inside.release()
+        work()
+
+async def write(name):
+    async with aio.Lock(name, client=client.aio):
+        inside.release()
+        while True:
+            await aio.Variable("count", client=client.aio).add()
+            await asyncio.sleep(0.1)
+
+async def write_in_task():
+    await asyncio.gather(write("task"))
+
+Queue("full", 1).put(1)
+for target in (
+    lambda: hold("sleep", lambda: time.sleep(600)),
+    lambda: hold("put", lambda: Queue("full", 1).put(2)),
+    lambda: client.run(write("coroutine")),
+    lambda: client.run(write_in_task()),
+):
+    threading.Thread(target=target, daemon=True).start()
+    inside.acquire()
+while not any(info.waiting for info in client.names()):
+    time.sleep(0.01)
+""",
+        cluster.address,
+    )
+    _, error = process.communicate(timeout=120)
+    with raftcoord.Client(cluster.address, namespace="exit-calls") as client:
+        held = [info.name for info in client.names() if info.holders]
+    assert held == ["coroutine", "put", "sleep", "task"], error
