@@ -196,6 +196,13 @@ class Submitted(Generic[_T]):
             self.future.set_result(outcome.result())
 
 
+class _Deferred:
+    """A function that waits in a loop's inbox for the next call."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self.start = function
+
+
 class CallLoop:
     """Executes calls from other threads on an event loop.
 
@@ -205,7 +212,7 @@ class CallLoop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
-        self._inbox: deque[ThreadCall[Any] | Submitted[Any]] = deque()
+        self._inbox: deque[ThreadCall[Any] | Submitted[Any] | _Deferred] = deque()
         self.on_end: set[Callable[[], None]] = set()  # wake callers that wait without a `ThreadCall`
         self.unfinished: dict[
             ThreadCall[Any] | Submitted[Any], bool
@@ -226,6 +233,10 @@ class CallLoop:
         except RuntimeError:  # the loop is closed
             return not self.unfinished.pop(call, False)  # the loop's thread may have removed it already
         return True
+
+    def before_next_call(self, function: Callable[[], object]) -> None:
+        """Run `function` on the loop before any later call starts, without waking the loop. Thread-safe."""
+        self._inbox.append(_Deferred(function))
 
     def start_calls(self) -> None:
         """Start the queued calls and settle receipts, so that confirmations can be piggybacked on those

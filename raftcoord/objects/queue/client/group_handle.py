@@ -122,7 +122,7 @@ class QueueGroup(Handle, Generic[T]):
             ack_with_next=ack_with_next,
             prefetch=prefetch,
         )
-        with contextlib.closing(loop):
+        async with contextlib.aclosing(loop):
             while (claim := await loop.next()) is not None:
                 yield claim
 

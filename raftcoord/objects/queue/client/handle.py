@@ -489,7 +489,7 @@ class Queue(TypedHandle[T]):
             ack_with_next=ack_with_next,
             prefetch=prefetch,
         )
-        with contextlib.closing(loop):
+        async with contextlib.aclosing(loop):
             while (claim := await loop.next()) is not None:
                 yield claim
 

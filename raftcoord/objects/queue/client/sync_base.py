@@ -20,6 +20,7 @@ from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
+from raftcoord.sync.loop_thread import loop_thread
 
 _C = TypeVar("_C", bound=SyncLeaseHandle)
 _Q = TypeVar("_Q", bound="SyncQueue")
@@ -57,7 +58,8 @@ class SyncClaim(SyncLeaseHandle):
         return self._aio.value
 
     def _aenter(self, sync_class: type[SyncClaim]) -> Self:
-        if not self._aio._try_enter():
+        # Enter a batch's claim on the event loop, where the end of the batch may be requeueing it.
+        if self._aio._backlog is not None or not self._aio._try_enter():
             self._client.run(self._aio.__aenter__())
         return self
 
@@ -70,6 +72,8 @@ class SyncClaim(SyncLeaseHandle):
         acks = self._aio._acks
         if error is not None or acks is None or not acks.add(self._aio._holdings):
             self._client.run(self._aio.__aexit__(kind, described(error), trace))
+        elif self._aio._holdings.waiting is None:  # without prefetching, no later call may overtake it
+            loop_thread().before_next_call(acks.send)
 
 
 class SyncClaiming(SyncHandle):

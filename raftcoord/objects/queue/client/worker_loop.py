@@ -136,6 +136,14 @@ class ClaimLoop(Generic[T]):
         if self._core is not None:
             call_on_loop(self._core, self._start_closing)
 
+    async def aclose(self) -> None:
+        """Like `close`, but the caller's next request goes out behind the requeued items."""
+        if self._buffer and self._core is not None and self._core.loop is asyncio._get_running_loop():
+            self._start_closing()
+            await asyncio.sleep(0)
+        else:
+            self.close()
+
     def _start_closing(self) -> list[asyncio.Task[None]]:
         self._has_ended, self._core = True, None
         self._last = None  # if the worker left it untouched, its collection requeues it
