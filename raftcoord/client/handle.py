@@ -306,14 +306,15 @@ def _defaults_of(kind: type) -> dict[str, Any]:
     """Return the default values of a class's constructor arguments, and of the options that it inherits."""
     own = inspect.signature(kind).parameters
     defaults: dict[str, Any] = {}
-    forwards_options = any(each.kind is each.VAR_KEYWORD for each in own.values())
-    for base in reversed(kind.__mro__[1:]):
+    parameters = own
+    is_forwarded = True
+    for base in kind.__mro__[1:]:
         if inspect.isfunction(constructor := vars(base).get("__init__")):
-            defaults |= {
-                name: each.default for name, each in inspect.signature(constructor).parameters.items()
-            }
-    if forwards_options:  # it may have defaults that its signature does not show
-        defaults = {name: None for name, default in defaults.items() if default is None}
+            # An option that passes through `**options` may get a default that no signature shows.
+            is_forwarded &= any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+            parameters = inspect.signature(constructor).parameters
+            for name, each in parameters.items():
+                defaults.setdefault(name, each.empty if is_forwarded else each.default)
     defaults |= {name: each.default for name, each in own.items()}
     return {name: default for name, default in defaults.items() if default is not inspect.Parameter.empty}
 

@@ -60,6 +60,26 @@ def test_subclass_keeps_option_that_differs_from_its_own_default(api):
     assert copy.copy(Slots(max_leases=1)).max_leases == 1
 
 
+def test_subclass_keeps_none_that_overrides_its_hidden_default(api):
+    class Bounded(api.Queue):
+        def __init__(self, **options):
+            super().__init__(**{"maxsize": 5, **options})
+
+    assert copy.copy(Bounded(name="n", maxsize=None)).maxsize is None
+
+
+def test_subclass_may_forward_options_to_narrow_constructor(api):
+    class Narrow(api.Event):
+        def __init__(self, name, client=None):
+            super().__init__(name, client)
+
+    class Forwarding(Narrow):
+        def __init__(self, **options):
+            super().__init__(**options)
+
+    assert copy.copy(Forwarding(name="n")).name == "n"
+
+
 @pytest.mark.parametrize("kind", ["Variable", "Queue", "Lock", "Event"])
 def test_dask_subclass_is_not_passed_options_that_are_not_set(api, kind):
     class Own(getattr(pytest.importorskip("raftcoord.dask"), kind)):
