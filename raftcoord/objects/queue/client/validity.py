@@ -261,21 +261,25 @@ async def _check_run(run: list[ClaimState]) -> list[ListedClaim]:
 
 def watch(states: Sequence[ClaimState]) -> None:
     """Poll the claims of one response until they end, so that `on_lost` and `guard` act on a revocation."""
-    core = states[0].hold.core
-
-    def start_polling() -> None:
-        if not core.is_closing and any(state.is_held for state in states):
-            core.background.start(_poll(states))
-
-    if not (core.is_closing or states[0].client._is_unsupported(Claims)):  # an older cluster revokes nothing
+    if not states[0].client._is_unsupported(Claims):  # an older cluster revokes nothing
         for state in states:
             state.is_watched = True
-        core.background.call_later(_FIRST_POLL_S, start_polling)
+        _poll_after(_FIRST_POLL_S, states)
+
+
+def _poll_after(delay_s: float, states: Sequence[ClaimState]) -> None:
+    def start() -> None:
+        held = [state for state in states if state.is_held and not state.is_void]
+        if held and not core.is_closing:
+            core.background.start(_poll(held))
+
+    core = states[0].hold.core
+    if not core.is_closing:
+        core.background.call_later(delay_s, start)
 
 
 async def _poll(states: Sequence[ClaimState]) -> None:
-    while states := [state for state in states if state.is_held and not state.is_void]:
-        listed = await check([state for state in states if not state.is_hidden])
-        pause_s = max(POLL_S, sum(len(claim.item[0]) for claim in listed) / _POLL_BYTES_PER_S)
-        left_ms = min((claim.left_ms for claim in listed if claim.left_ms is not None), default=math.inf)
-        await asyncio.sleep(min(pause_s, left_ms / 1000 + _EXPIRY_LAG_S))
+    listed = await check([state for state in states if not state.is_hidden])
+    pause_s = max(POLL_S, sum(len(claim.item[0]) for claim in listed) / _POLL_BYTES_PER_S)
+    left_ms = min((claim.left_ms for claim in listed if claim.left_ms is not None), default=math.inf)
+    _poll_after(min(pause_s, left_ms / 1000 + _EXPIRY_LAG_S), states)
