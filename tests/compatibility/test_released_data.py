@@ -14,6 +14,7 @@ import pytest
 
 from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT
 from raftcoord import Client, LocalCluster, Lock, Queue, Sub, Variable
+from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.offline_reader import read_data_directory
 from raftcoord.backup.restore import restore
 from raftcoord.machine import Machine
@@ -93,7 +94,9 @@ def check_http_strings(stored, address):
 def test_released_backup_restores(stored, tmp_path):
     """No replica starts here, because it would contact the recorded cluster's ports."""
     (backup := tmp_path / "backup").write_bytes(stored["backup"])
-    restore(str(backup), str(tmp_path / "data"), "r1")
+    with open_backup(str(backup)) as opened:  # this machine's clock may be behind the recorder's
+        now_ms = opened.info.taken_at_ms + 60_000
+    restore(str(backup), str(tmp_path / "data"), "r1", now_ms=now_ms)
     (snapshot,), machine = tmp_path.rglob("*.snap"), Machine(KINDS)
     with contextlib.closing(RealDisk().open(str(snapshot))) as file:
         machine.restore(read_chunks(file))
