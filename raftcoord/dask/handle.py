@@ -126,6 +126,8 @@ class DaskHandle(Generic[_H]):
         if store is None or store[0].closed:
             if self._namespace is None:
                 self._warn_of_namesakes()
+            else:
+                self._check_namespace()
             with green.when_free(_open_lock):
                 store = self._store
                 if store is None or store[0].closed:
@@ -133,6 +135,12 @@ class DaskHandle(Generic[_H]):
                     client = shared_clients.client(self._address, self._carried, outside=outside)
                     store = self._store = client, self._make(client)
         return store[1]
+
+    def _check_namespace(self) -> None:
+        """Warn if the scheduler's namespace differs from this object's, as after a change of the plugin."""
+        scope = scopes.current(self._dask_client if bridge.is_open(self._dask_client) else None)
+        if scope is not None and scope.namespace != self._namespace:
+            _warn_of_missing_namespace(self.KIND, scope.namespace)
 
     def _warn_of_namesakes(self) -> None:
         """Warn if the application probably means another object than this one, which has no namespace."""
@@ -166,7 +174,7 @@ def _warn_of_missing_namespace(kind: str, namespace: str) -> None:
         "dask_object_outside_namespace kind=%s namespace=%r text=%r",
         kind,
         namespace,
-        "the object was pickled or used without a namespace, so it is independent of new objects with the "
+        "the object has another namespace or none, so it is independent of new objects with the "
         "same name: set the namespace in every process before creating objects",
     )
 

@@ -122,6 +122,7 @@ class DaskLease(DaskHandle[_H]):
         With a timeout of None or 0, an unreachable cluster raises instead. A caller of plain `acquire()`
         would ignore False and proceed without the lock.
         """
+        self._check_namespace()
         acquire = functools.partial(self._object.acquire, **options)
         attempt = bridge.with_deadline(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
         if self._asynchronous:
@@ -170,6 +171,7 @@ class DaskLease(DaskHandle[_H]):
 
     def __enter__(self: _B) -> _B:
         self._reject_sync_with()
+        self._check_namespace()
         acquire = self._with_fence(green.current_thread(), self._object.acquire)
         bridge.call(bridge.retry_on_session_loss(acquire))
         return self
@@ -185,6 +187,7 @@ class DaskLease(DaskHandle[_H]):
         bridge.call(self._holding_object.__aexit__(*error))
 
     async def __aenter__(self: _B) -> _B:
+        self._check_namespace()
         await self._acquire_async(self._with_fence(current_owner(), self._object.acquire), None)
         return self
 

@@ -18,8 +18,8 @@ from raftcoord.client.timeouts import Timeout, parse_duration
 from raftcoord.client.token_source import TokenSource
 from raftcoord.dask import bridge, redirection
 from raftcoord.dask.outbox import FLUSH_AT_EXIT_S, outboxes
-from raftcoord.dask.scheduler_plugin import ScopeKeeper, default_namespace
-from raftcoord.dask.scopes import Scope, configured_namespace, scopes
+from raftcoord.dask.scheduler_plugin import ScopeKeeper
+from raftcoord.dask.scopes import Scope, configured_namespace, default_namespace, scopes
 from raftcoord.dask.shared_clients import WorkerSetup, close, configured, configured_addresses, shared_clients
 from raftcoord.protocol.addresses import is_local
 from raftcoord.protocol.errors import RaftcoordError
@@ -123,8 +123,7 @@ class RaftcoordPlugin(WorkerPlugin):
                 "a RaftcoordPlugin with a namespace or redirect=True must also reach the scheduler and its "
                 "clients: create it in a client process, and pass it to Client.register_plugin"
             )
-        scopes.assign(worker, self._scope)
-        redirection.update()
+        _update_scope(worker)
         shared_clients.set_token(self.addresses, self._token)
         session_ttl = self.session_ttl or configured("session-ttl") or self._creator_ttl
         client = shared_clients.enter(worker, WorkerSetup(self.addresses, session_ttl, str(worker.name)))
@@ -209,5 +208,11 @@ async def _cancel_calls_of_tasks(worker: Any) -> None:
 def _forget_unless_replaced(worker: Any) -> None:
     if not any(isinstance(plugin, RaftcoordPlugin) for plugin in worker.plugins.values()):
         shared_clients.forget(worker)
-        scopes.assign(worker, None)
-        redirection.update()
+    _update_scope(worker)
+
+
+def _update_scope(worker: Any) -> None:
+    """Apply the newest scope, as the scheduler does: plugins may be registered under several names."""
+    plugins = [plugin for plugin in worker.plugins.values() if isinstance(plugin, RaftcoordPlugin)]
+    scopes.assign(worker, next((plugin._scope for plugin in reversed(plugins) if plugin._scope), None))
+    redirection.update()

@@ -1,7 +1,7 @@
 """The scheduler's part of a `RaftcoordPlugin` that has a namespace or redirects Dask's classes.
 
 Invariants:
-  1. The scheduler's identity has the scope of the registered plugin, so clients agree with the workers.
+  1. The scheduler's identity has the newest registered scope, so clients agree with the workers.
   2. Under the redirection, any use of Dask's own objects warns all clients. Only the scheduler sees every
      such use: the process that causes it may not even have raftcoord installed.
   3. A clean shutdown deletes the default namespace, and never an explicit namespace.
@@ -22,7 +22,7 @@ from raftcoord.client.addresses import Addresses
 from raftcoord.client.logs import get_logger
 from raftcoord.dask import redirection
 from raftcoord.dask.futures import HOLDER_PREFIX
-from raftcoord.dask.scopes import IDENTITY_KEY, Scope, scopes
+from raftcoord.dask.scopes import IDENTITY_KEY, Scope, default_namespace, scopes
 from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.protocol.errors import NotConnected
 
@@ -49,11 +49,6 @@ _DELETE: Final[dict[str, Callable[[Any, aio.Client], Awaitable[Any]]]] = {
 }
 
 
-def default_namespace(scheduler_id: str) -> str:
-    """Return the namespace of a redirecting plugin that was given none."""
-    return f"dask/{scheduler_id}"
-
-
 class ScopeKeeper(SchedulerPlugin):
     """Publishes a scheduler's scope, and cleans up after it. It stays until the scheduler stops."""
 
@@ -62,7 +57,7 @@ class ScopeKeeper(SchedulerPlugin):
     def start(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self._scope: Scope | None = None
-        self._plugin_name: str | None = None
+        self._registered: dict[str, Scope] = {}  # by plugin name, newest last
         self._to_clean: dict[Addresses, tuple[str | None, bool]] = {}
         self._warned: dict[str, dict[str, set[str]]] = {}  # object names, by client and kind
         identity = scheduler.handlers["identity"]
@@ -104,26 +99,33 @@ class ScopeKeeper(SchedulerPlugin):
         new = Scope(**scope)._replace(addresses=tuple(scope["addresses"]))
         if new.namespace == default_namespace(self._scheduler.id):
             self._to_clean[new.addresses] = token, is_temporary
-        self._plugin_name = name
-        self._change_scope(new)
+        # Move the plugin to the end, because a late worker sets up the plugins in this order.
+        is_replacement = self._scheduler.worker_plugins.pop(name, None) is not None
+        self._registered.pop(name, None)
+        self._registered[name] = new
+        self._update_scope(had_plugin=is_replacement)
         self._report_existing_objects()
         return await self._scheduler.register_worker_plugin(None, plugin, name, idempotent=False)
 
     def _on_plugin_change(self, name: str) -> None:
-        if name == self._plugin_name:
-            self._change_scope(None)
+        if self._registered.pop(name, None) is not None:
+            self._update_scope(had_plugin=True)
 
-    def _change_scope(self, scope: Scope | None) -> None:
+    def _update_scope(self, *, had_plugin: bool) -> None:
+        scope = next(reversed(self._registered.values()), None)
         previous, self._scope = self._scope, scope
         scopes.assign(self._scheduler, scope)
         redirection.update()
-        if previous is not None and previous != scope:
+        if (had_plugin or previous is not None) and previous != scope:
+            where = (
+                f"in raftcoord's namespace {previous.namespace!r}" if previous else "outside any namespace"
+            )
             for client in list(self._scheduler.client_comms):
                 self._warn(
                     client,
-                    "RaftcoordPlugin was unregistered or its options changed. Existing objects stay in "
-                    f"raftcoord's namespace {previous.namespace!r}, so they may be independent of new "
-                    "objects with the same name: create them again",
+                    "RaftcoordPlugin was unregistered or its options changed. Existing objects stay "
+                    f"{where}, so they may be independent of new objects with the same name: create them "
+                    "again",
                 )
 
     def _report_existing_objects(self) -> None:

@@ -6,6 +6,7 @@ fetches when the client connects, and every two seconds from then on.
 Invariants:
   1. A scope belongs to one scheduler, and never applies to the clients or tasks of another scheduler.
   2. A lookup sends no request.
+  3. An explicit namespace stays in effect in a process that has lost its scheduler.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class Scopes:
         self._by_server: WeakKeyDictionary[Any, Scope] = WeakKeyDictionary()  # workers and schedulers
         self._suggested: str | None = None
         self._is_suggestion_registered = False
+        self._last_seen: str | None = None  # the explicit namespace of the latest lookup's scheduler
 
     def current(self, client: Client | None = None) -> Scope | None:
         """Return the scope of `client`, or by default of the caller's worker or Dask client."""
@@ -51,16 +53,22 @@ class Scopes:
 
     def namespace(self, client: Client | None = None) -> str | None:
         """Return the namespace for a new handle. Raises TypeError or ValueError for a bad configuration."""
-        client = client if bridge.is_open(client) else None
+        client = _unless_closed(client)
         if (scope := self.current(client)) is not None:
+            is_default = scope.namespace == default_namespace(scope.scheduler_id)
+            self._last_seen = None if is_default else scope.namespace
             return scope.namespace
-        if self._is_suggestion_registered and (bridge.current_worker() or client or bridge.known_client()):
+        if not (bridge.current_worker() or _unless_closed(client or bridge.known_client())):
+            return self._last_seen or self._suggested or configured_namespace()  # invariant 3
+        self._last_seen = None
+        if self._is_suggestion_registered:
             return configured_namespace()  # invariant 1
         return self._suggested or configured_namespace()
 
     def suggest(self, namespace: str | None, *, is_registered: bool) -> None:
         """Apply the newest plugin's namespace until it is registered, and later without a Dask client."""
         self._suggested, self._is_suggestion_registered = namespace, is_registered
+        self._last_seen = None
 
     def assign(self, server: Any, scope: Scope | None) -> None:
         """Set or clear the scope of a worker or scheduler in this process."""
@@ -86,6 +94,11 @@ class Scopes:
         return [item for item in self._by_server.items() if item[0].status is not Status.closed]
 
 
+def _unless_closed(client: Client | None) -> Client | None:
+    """A closing client forgets its scheduler, but stays the current client until its `with` block ends."""
+    return None if client is None or client.status in ("closing", "closed") else client
+
+
 def _scope_of(client: Client) -> Scope | None:
     fields = client._scheduler_identity.get(IDENTITY_KEY)
     return None if fields is None else Scope(*(fields[name] for name in Scope._fields))
@@ -95,6 +108,11 @@ def _tell_clients(scheduler_id: str, scope: Scope | None) -> None:
     for client in list(Client._instances):
         if client._scheduler_identity.get("id") == scheduler_id:
             client._scheduler_identity[IDENTITY_KEY] = None if scope is None else scope._asdict()
+
+
+def default_namespace(scheduler_id: str) -> str:
+    """Return the namespace of a redirecting plugin that was given none."""
+    return f"dask/{scheduler_id}"
 
 
 def configured_namespace() -> str | None:

@@ -21,6 +21,7 @@ import raftcoord
 from raftcoord import dask as ours
 from raftcoord.dask import RaftcoordPlugin, scheduler_plugin
 from raftcoord.dask.handle import DaskHandle
+from raftcoord.dask.scopes import scopes
 from tests.dask.dask_world import collect_warnings, in_async_client, start_dask
 from tests.integration.processes import CLI
 from tests.support.waiting import eventually
@@ -243,3 +244,52 @@ def test_prefix_token_covers_every_object_and_stays_out_of_pickles():
         with dask_client(RaftcoordPlugin(store.address, namespace="team", token=token)) as client:
             run(client, use_every_kind, "raftcoord.dask")
             assert token.encode() not in pickle.dumps([ours.Lock(), client.scheduler_info()])
+
+
+@pytest.mark.parametrize("has_plugin", [True, False])
+def test_client_process_keeps_namespace_after_it_loses_its_scheduler(raftcoord_cluster, name, has_plugin):
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=name), workers=0) as client:
+        if not has_plugin:  # as in a second client process
+            scopes.suggest(None, is_registered=False)
+        with ours.Lock("x"):
+            client.shutdown()  # it stays the current client until its block ends
+            assert ours.Lock("x").locked()
+    with dask_client(workers=0):
+        assert ours.Lock("x")._namespace is None
+
+
+@pytest.mark.parametrize("first", [None, "earlier"])
+def test_lock_that_was_used_in_another_namespace_warns(raftcoord_cluster, name, first, caplog):
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=first), workers=0), ours.Lock(name) as lock:
+        pass
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=name), workers=0), ours.Lock(name):
+        assert "dask_object_outside_namespace" not in caplog.text
+        with lock:
+            assert "dask_object_outside_namespace" in caplog.text
+
+
+def test_client_and_workers_agree_on_plugins_with_different_names(raftcoord_cluster, name):
+    def namespaces():
+        workers = client.scheduler_info()["workers"]
+        tasks = [client.submit(lambda: ours.Lock()._namespace, workers=[w], pure=False) for w in workers]
+        return {ours.Lock()._namespace, *client.gather(tasks)}
+
+    plugin = RaftcoordPlugin(raftcoord_cluster, namespace=name)
+    with dask_client(plugin) as client:
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster), name="plain")
+        assert namespaces() == {name}
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, namespace="other"), name="other")
+        client.register_plugin(plugin)
+        client.cluster.scale(2)
+        client.wait_for_workers(2)
+        assert namespaces() == {name}
+        client.unregister_worker_plugin("raftcoord")
+        assert namespaces() == {"other"}
+        client.unregister_worker_plugin("other")
+        assert namespaces() == {None}
+
+
+def test_adding_namespace_to_registered_plugin_warns(raftcoord_cluster, name):
+    with dask_client(RaftcoordPlugin(raftcoord_cluster), workers=0) as client:
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, namespace=name))
+        assert is_warned(client, "Existing objects stay outside any namespace")

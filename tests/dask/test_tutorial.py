@@ -64,9 +64,8 @@ def _imports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         exec(source.replace("from raftcoord.dask import", "from dask.distributed import"), vars(example))
         monkeypatch.setitem(globals(), name, example)
     yield
-    assert not [
-        text for text in warned if "'bench" not in text
-    ]  # the benchmark tests leave Dask's own objects
+    # The benchmark tests leave Dask's own objects, and the fixture replaces the shared plugin.
+    assert not [text for text in warned if "'bench" not in text and "outside any namespace" not in text]
 
 
 def meet(number: int) -> None:
