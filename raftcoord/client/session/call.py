@@ -162,8 +162,10 @@ class Call(Struct, eq=False):
             return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
         if self.may_be_deferred:
             return NoAnswer(f"{operation} was not answered in time: the leader is busy with earlier calls")
-        if self.registered is Registered.YES:  # the leader confirmed that the call is waiting
-            return CallTimeout(f"{operation} was not answered in time")
+        if self.registered is Registered.YES:
+            return CallTimeout(
+                f"{operation} was not answered in time: the leader last reported that the call must wait"
+            )
         return NoAnswer(f"{operation} was not answered in time: {reason(was_sent=True)}")
 
     def stop_timer(self) -> None:

@@ -26,7 +26,7 @@ from raftcoord.objects.variable.operations import (
     Ttl,
     Watch,
 )
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import CallTimeout, Code, NoAnswer
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import pack_value
@@ -146,7 +146,10 @@ class Variable(TypedHandle[T]):
             return self._unpack(blob)
         timeout_s = parse_timeout(timeout) or None
         operation = Get(self._key, wait=timeout_s is not None)
-        code, payload = await self._client.request(operation, timeout_s)
+        try:
+            code, payload = await self._client.request(operation, timeout_s)
+        except CallTimeout as error:  # the leader may have confirmed the wait, but not its end
+            raise NoAnswer(*error.args) from None
         if code in _STAYED_UNSET:
             return default
         if code:

@@ -260,3 +260,12 @@ def test_cli_reports_silent_leader_with_timeout_exit_code(peer: Peer, command: s
     result = subprocess.run(arguments, capture_output=True, text=True, check=False)
     assert "was not answered in time" in result.stderr
     assert result.returncode == code
+
+
+@connected(answers=lambda request: [] if isinstance(request.operation, Cancel) else waiting(request))
+async def test_wait_confirmed_before_an_outage_says_so(client: aio.Client, peer: Peer) -> None:
+    with pytest.raises(CallTimeout, match="the leader last reported that the call must wait") as raised:
+        await aio.Variable("n", client).get(0.05)
+    assert not isinstance(raised.value, NoAnswer)
+    with pytest.raises(NoAnswer):  # a plain CallTimeout would mean "unset", for which there is a default
+        await aio.Variable("n", client).get(0.05, default=7)
