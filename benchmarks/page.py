@@ -116,6 +116,7 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "objects": (("objects",), _objects),
     "noisy-neighbor": (("noisy-neighbor",), partial(_pairs, "p99 latency beside")),
     "dask-calls": (("calls",), partial(_pairs, "median latency")),
+    "dask-contended": (("contended",), partial(_pairs, "median")),
 }
 
 
