@@ -1,8 +1,8 @@
 """The serving budget: how many waiters one batch serves, and what is deferred to the next batch.
 
 One command can unblock thousands of waiters, and serving all of them would stall every other client. When the
-budget runs out, the object is *deferred*. Waiters for a grant stay in their wait queue. Waiters that share a
-result, such as a variable's new value, leave it at once, and only the delivery is deferred.
+budget runs out, the object is *deferred*. Waiters for items or locks stay in their wait queue. Waiters whose
+result is cheap to decide, such as a new value or a permit, leave it at once, and only delivery is deferred.
 
 Invariants:
   1. As in `session_cleanup.py`, a batch has one budget for leftover work, and another for the waiters that it
@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
@@ -52,11 +53,18 @@ class _Context(Protocol):
 
 
 class _Wakeup(NamedTuple):
-    """A result, and the waiters that have yet to receive it, oldest last."""
+    """A result, and the waiters that have yet to receive it, oldest last, with their own payloads."""
 
     result: Result
     size_bytes: int
-    waiters: dict[Waiter, None]
+    waiters: dict[Waiter, int | None]
+
+    def result_with(self, payload: int | None) -> Result:
+        return self.result if payload is None else (self.result[0], payload)
+
+    def snapshot_parts(self) -> dict[str, Any]:
+        payloads = list(reversed(self.waiters.values()))
+        return {"result": self.result} | ({} if payloads[0] is None else {"payloads": payloads})
 
 
 class _Record(Struct, eq=False):
@@ -124,16 +132,25 @@ class Serving:
 
     # Wake-ups.
 
-    def wake(self, waiters: Sequence[Waiter], result: Result, size_bytes: int) -> None:
-        """Deliver one result to waiters that have left the wait queue of one object, now or later."""
+    def wake(
+        self, waiters: Sequence[Waiter], result: Result, size_bytes: int, payloads: Sequence[int] = ()
+    ) -> None:
+        """Deliver a result to waiters that have left the wait queue of one object, now or later.
+
+        Args:
+            payloads: a number for each waiter, which replaces the payload of `result`.
+        """
         for index, waiter in enumerate(waiters):
             if (self.budget <= 0 or self.deferred) and self.defers(waiter.kind, waiter.name):
-                self._add_wakeup(waiters[index:], result, size_bytes)
+                self._add_wakeup(waiters[index:], result, size_bytes, payloads[index:])
                 return
-            self._context.deliver(waiter, result, size_bytes)
+            self._context.deliver(waiter, (result[0], payloads[index]) if payloads else result, size_bytes)
 
-    def _add_wakeup(self, waiters: Sequence[Waiter], result: Result, size_bytes: int) -> None:
-        wakeup = _Wakeup(result, size_bytes, dict.fromkeys(reversed(waiters)))
+    def _add_wakeup(
+        self, waiters: Sequence[Waiter], result: Result, size_bytes: int, payloads: Sequence[int]
+    ) -> None:
+        own: Iterable[int | None] = reversed(payloads) if payloads else repeat(None)
+        wakeup = _Wakeup(result, size_bytes, dict(zip(reversed(waiters), own, strict=False)))
         self.deferred[waiters[0].kind, waiters[0].name].append(wakeup)
         self.woken.update(dict.fromkeys(wakeup.waiters, wakeup))
 
@@ -142,8 +159,7 @@ class Serving:
         wakeup = self.woken.pop(waiter, None)
         if wakeup is None:
             return None
-        del wakeup.waiters[waiter]
-        return wakeup.result
+        return wakeup.result_with(wakeup.waiters.pop(waiter))
 
     # Leftover work.
 
@@ -167,16 +183,16 @@ class Serving:
         wakeups = self.deferred.pop((kind, name))
         self.deferred_by_kind[kind] -= 1
         while wakeups:
-            result, size_bytes, waiters = wakeups[0]
-            if not waiters:
+            wakeup = wakeups[0]
+            if not wakeup.waiters:
                 wakeups.popleft()
             elif self.defers(kind, name):
                 self.deferred[kind, name] = wakeups
                 return
             else:
-                waiter, _ = waiters.popitem()
+                waiter, payload = wakeup.waiters.popitem()
                 del self.woken[waiter]
-                self._context.deliver(waiter, result, size_bytes)
+                self._context.deliver(waiter, wakeup.result_with(payload), wakeup.size_bytes)
         kind.resume(name)
 
     # Snapshots. Only the waiters count towards the size of the store.
@@ -187,9 +203,11 @@ class Serving:
         for kind, name in (key for keys in self._turns.values() for key in keys):
             records.append(_Record(kind.tag, name))
             records += [
-                _Record(kind.tag, name, {"result": result}, [waiter.encoded for waiter in reversed(waiters)])
-                for result, _, waiters in self.deferred[kind, name]
-                if waiters
+                _Record(
+                    kind.tag, name, each.snapshot_parts(), [one.encoded for one in reversed(each.waiters)]
+                )
+                for each in self.deferred[kind, name]
+                if each.waiters
             ]
         return records
 
@@ -203,4 +221,4 @@ class Serving:
                 for waiter in waiters:
                     self._context.add_session_wait(waiter)
                 code, payload = parts["result"]
-                self._add_wakeup(waiters, (code, payload), size_of(payload))
+                self._add_wakeup(waiters, (code, payload), size_of(payload), parts.get("payloads", ()))

@@ -15,6 +15,7 @@ from raftcoord.machine.serving import Serving
 from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock.state import Locks
 from raftcoord.objects.queue import operations as queue
@@ -74,9 +75,10 @@ def on_locks(rng: random.Random, fence: int) -> Operation[Any]:
 def on_broadcasts(rng: random.Random, fence: int) -> Operation[Any]:
     name, value = rng.choice(NAMES[1:]), pack_value(rng.randrange(10**6))
     waits = [event.Wait(name), variable.Get(name), topic.Read(name, 0, rng.randint(1, 2))]
-    waits += [barrier.Arrive(name, 5), semaphore.Acquire(name, 1)]
+    waits += [barrier.Arrive(name, 5), semaphore.Acquire(name, 1), limit.Take(name, 1, 20, 1, 1000)]
     changes = [event.Set(name), event.Clear(name), variable.Set(name, value, ttl_ms=2), barrier.Reset(name)]
     changes += [topic.Publish(name, 9, 999, 0, [value] * 2), topic.Delete(name), semaphore.Close(name)]
+    changes += [limit.Take(name, 9, 1, 1, 0, wait=False)]
     return rng.choice(3 * waits + changes)
 
 

@@ -16,9 +16,9 @@ from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
-from raftcoord.machine.outcome import OK, Result
+from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters, list_waiters
 from raftcoord.objects.barrier.operations import Arrive, Break, Leave, Reset, Status
 from raftcoord.protocol.errors import Code
 
@@ -67,8 +67,9 @@ class Barriers(ObjectKind[Barrier]):
             return int(Code.CONFLICT), [barrier.parties]
         arrived = len(barrier.waiters)
         if arrived + 1 == barrier.parties:
-            for index, waiter in enumerate(list(barrier.waiters.values())):
-                self.context.complete_wait(barrier.waiters, waiter, OK, index)
+            waiters = list_waiters(barrier.waiters)
+            barrier.waiters.clear()
+            self.context.serving.wake(waiters, DONE, 0, range(arrived))
             self.drop(operation.name)
             return OK, arrived
         if not operation.wait:

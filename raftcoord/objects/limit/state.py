@@ -282,32 +282,39 @@ class RateLimits(ObjectKind[RateLimit]):
             self._reschedule_or_drop(limit)
 
     def _serve_waiters(self, limit: RateLimit) -> None:
-        while limit.waiters:
-            key, waiter = next(iter(limit.waiters.items()))
-            if limit.available_at_us(_cost(waiter)) > self._now_us:
-                return
-            self.context.touch(limit)
-            limit.queued_permits -= _cost(waiter)
-            until_us = self._take_for(limit, waiter)
-            if isinstance(waiter.operation, Reserve):
-                del limit.waiters[key]
+        """Take the permits of every waiter that is due. The serving budget may defer their responses."""
+        if not limit.waiters:
+            return
+        now_us, served = self._now_us, 0
+        woken: dict[Waiter, int] = {}
+        for waiter in limit.waiters.values():
+            operation: Any = waiter.operation
+            if limit.available_at_us(operation.cost) > now_us:
+                break
+            if not served:
+                self.context.touch(limit)
+            served += 1
+            limit.queued_permits -= operation.cost
+            until_us = self._take_for(limit, operation, now_us)
+            if type(operation) is Reserve:
                 limit.reservations -= 1
                 self.context.grow(limit, -waiter.size_bytes)
             else:
-                self.context.complete_wait(limit.waiters, waiter, OK, until_us)
+                woken[waiter] = until_us
+        for _ in range(served):
+            limit.waiters.popitem(last=False)
+        self.context.serving.wake(list(woken), DONE, 0, list(woken.values()))
 
-    def _take_for(self, limit: RateLimit, waiter: Waiter) -> int:
+    def _take_for(self, limit: RateLimit, operation: Take | Reserve, now_us: int) -> int:
         """Take the permits of a waiter that is due, and return when the bucket will be full again."""
-        operation = waiter.operation
-        assert isinstance(operation, Take | Reserve)
         if operation.cost <= limit.limit or self.context.version < PERMITS_KEPT_SINCE:
-            return limit.take(operation.cost, self._now_us - _LATENESS_TOLERANCE_US)
+            return limit.take(operation.cost, now_us - _LATENESS_TOLERANCE_US)
         # The bucket has shrunk below the cost during the wait. Charge the waiter under its own limit, so that
         # the rest of the cost becomes an overdraft.
         current = limit.limit, limit.per_ms
-        limit.reconfigure(operation.limit, operation.per_ms, self._now_us)
-        limit.take(operation.cost, self._now_us)
-        limit.reconfigure(*current, self._now_us)
+        limit.reconfigure(operation.limit, operation.per_ms, now_us)
+        limit.take(operation.cost, now_us)
+        limit.reconfigure(*current, now_us)
         return limit.full_at_us
 
     def _reschedule_or_drop(self, limit: RateLimit) -> None:

@@ -50,7 +50,10 @@ def _sizes(machine: Machine) -> Iterator[tuple[bytes, int]]:
     free_waits: Counter[tuple[Any, bytes]] = Counter()
     for session in context.sessions.values():
         for waiter in session.waits.values():
-            if not isinstance(waiter.operation, Put | Run) and waiter not in context.serving.woken:
+            if waiter in context.serving.woken:
+                if isinstance(waiter.operation, Put):
+                    yield waiter.name, waiter.size_bytes
+            elif not isinstance(waiter.operation, Put | Run):
                 free_waits[waiter.kind, waiter.name] += waiter.size_bytes
     for tag, kind in context.kinds.items():
         for name, item in kind.table.items():

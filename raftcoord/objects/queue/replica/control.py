@@ -6,6 +6,8 @@ Invariants:
 
 from __future__ import annotations
 
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS
@@ -166,13 +168,15 @@ class QueueControl(QueueDeliveries):
         self.context.touch(queue)
         for fence, claim in queue.claims.items():
             self.context.remove_hold(claim.session, fence)
-        for waiter in list_waiters(queue.getters):
+        getters = list_waiters(queue.getters)
+        for waiter in getters:
             wait_queue = (
                 self._groups.dequeue(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
             )
-            self.context.complete_wait(wait_queue, waiter, *_CLOSED)
-        for waiter in list_waiters(queue.putters):
-            self.context.complete_wait(queue.putters, waiter, *_CLOSED)
+            self.context.dequeue_waiter(wait_queue, waiter)
+        for _, waiters in groupby(getters, attrgetter("name")):  # a group's wait belongs to its first queue
+            self.context.serving.wake(list(waiters), _CLOSED, 0)
+        self.context.end_waits(queue.putters, _CLOSED)
         self.drop(queue.name)
         self.context.deadlines.clear(self, queue.name)
         self.context.delays.clear(self, queue.name)
