@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
@@ -37,3 +38,8 @@ class MonotonicClock:
 
     # Called for every message, so avoid a Python-level wrapper.
     now = staticmethod(_now)
+
+
+def cpu_clock_for(clock: Clock) -> Callable[[], float] | None:
+    """Return this process's CPU clock, or None if `clock` is virtual and the two cannot be compared."""
+    return time.process_time if isinstance(clock, MonotonicClock) else None

@@ -437,7 +437,7 @@ class Frontend:
         for session, cost_us in self.batcher.cost_us_by_session.items():
             entry = self.session_expirer.entries.get(session)
             if entry is not None and entry.connection is not None:
-                entry.connection.busy_s += cost_us / 1e6
+                entry.connection.estimated_s += cost_us / 1e6
         self.batcher.cost_us_by_session.clear()
         for token, busy_s in self.scheduler.busy_s_by_token.items():
             usage.charge(token, "(schedules)", busy_s)
@@ -565,6 +565,6 @@ class Frontend:
             logger.info("serving_ended connections_closed=%d leader=%s", closed, leader)
 
     def _on_connection_closed(self, connection: Connection) -> None:
-        connection.busy_s += self.batcher.cost_us_by_session.pop(connection.session, 0) / 1e6
+        connection.estimated_s += self.batcher.cost_us_by_session.pop(connection.session, 0) / 1e6
         self.session_expirer.detach(connection)
         self.subscribers.remove_connection(connection)

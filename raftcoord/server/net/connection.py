@@ -163,7 +163,8 @@ class Connection(asyncio.Protocol):
         is_backlogged: whether reading is paused because too many requests are in flight.
         request_count: the number of messages handled since `take_usage`.
         denied_count: how many of them lacked a permission.
-        busy_s: the time spent on this client since `take_usage`.
+        busy_s: the elapsed time spent on this client since `take_usage`.
+        estimated_s: the CPU time that is charged for its unmeasured work since then.
         was_admitted: whether it has ever become a session or observer connection.
         auth_exchange: the challenge-response exchange, once the client has started one.
         greeted: a future, created on connect, that completes when the handshake ends or the connection closes
@@ -197,6 +198,7 @@ class Connection(asyncio.Protocol):
         "closed",
         "connected_at",
         "denied_count",
+        "estimated_s",
         "greeted",
         "handler",
         "in_flight",
@@ -253,7 +255,7 @@ class Connection(asyncio.Protocol):
         self.is_backlogged = False
         self.request_count = self._answered_count = 0
         self.denied_count = 0
-        self.busy_s = 0.0
+        self.busy_s = self.estimated_s = 0.0
         self.was_admitted = False
 
     def __repr__(self) -> str:
@@ -389,11 +391,12 @@ class Connection(asyncio.Protocol):
             return True
         return count >= shared.limits.in_flight_max
 
-    def take_usage(self) -> tuple[int, int, float]:
-        """Return `request_count`, `denied_count` and `busy_s`, and reset them."""
-        usage = self.request_count, self.denied_count, self.busy_s
+    def take_usage(self) -> tuple[int, int, float, float]:
+        """Return `request_count`, `denied_count`, `busy_s` and `estimated_s`, and reset them."""
+        usage = self.request_count, self.denied_count, self.busy_s, self.estimated_s
         self._answered_count -= self.request_count
-        self.request_count, self.denied_count, self.busy_s = 0, 0, 0.0
+        self.request_count = self.denied_count = 0
+        self.busy_s = self.estimated_s = 0.0
         return usage
 
     # --- interface for handlers
@@ -430,7 +433,7 @@ class Connection(asyncio.Protocol):
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
         self._answered_count = self.request_count
         if state is ConnectionState.SESSION and not self.was_admitted:  # or `top` would list itself
-            self.busy_s += _TLS_CONNECTION_S if self.certificate else _CONNECTION_S
+            self.estimated_s += _TLS_CONNECTION_S if self.certificate else _CONNECTION_S
         self.was_admitted = True
 
     def leave_session(self) -> None:

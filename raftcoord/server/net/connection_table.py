@@ -23,6 +23,7 @@ from itertools import takewhile
 from typing import Final
 
 from raftcoord.runtime import Clock
+from raftcoord.runtime.clock import cpu_clock_for
 from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.health.operator_warnings import CONNECTIONS_WARNING_RATIO, ConnectionUsage
@@ -78,7 +79,7 @@ class Connections:
             wake=wake,
             intake=Backlog(clock.now),
         )
-        self.usage = UsageTable(clock.now())
+        self.usage = UsageTable(clock.now(), cpu_clock_for(clock))
         self._on_closed = on_closed
         self._open: dict[Connection, None] = {}
         self._idle_timer = TimerHeap(clock, Connection.idle_deadline, self._close_idle)

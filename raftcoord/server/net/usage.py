@@ -7,6 +7,8 @@ only adds to two counters of its connection, which are collected here once a sec
 Invariants:
   1. A token's totals only grow until the token is removed. They include closed connections.
   2. At most `CLIENTS_MAX` clients are tracked. If there are more, the least busy half is forgotten.
+  3. Measured time is scaled down to fit the CPU time that the process used. It includes waiting for a core,
+     and estimates do not, so on an overloaded host reads would otherwise outrank costlier work.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ AVERAGE_S: Final = 5.0  # the time constant of the moving averages
 _IDLE_REQUESTS_PER_S: Final = 0.001  # below this rate and the next share, a client is forgotten
 _IDLE_BUSY_SHARE: Final = 1e-6
 _REQUEST_S: Final = 10e-6  # estimates the unmeasured part of every request, such as its socket calls
+_MEASURED_SHARE_MIN: Final = 0.25  # of the CPU time; on a fast host, the estimates can exceed all of it
 
 _BY_LOAD: Final = attrgetter("busy_share")
 
@@ -37,7 +40,11 @@ class UsageTable:
         due_at: when `refresh` should be called next.
     """
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, cpu_clock: Callable[[], float] | None = None) -> None:
+        self._cpu_clock = cpu_clock
+        self._cpu_s = cpu_clock() if cpu_clock else 0.0  # at the last refresh
+        self._charged_s = 0.0  # since then
+        self._measured_scale = 1.0  # invariant 3; connections that close use the latest scale
         self._tokens: dict[str, Usage] = {}
         self._clients: dict[tuple[str, str], Usage] = {}
         self.due_at = now + COLLECT_EVERY_S
@@ -68,9 +75,16 @@ class UsageTable:
             row.requests_per_s *= kept
             row.busy_share *= kept
             row.denied_per_s *= kept
-        for connection in connections:
-            if connection.request_count or connection.busy_s or connection.denied_count:
-                self.collect(connection)
+        active = [
+            each
+            for each in connections
+            if each.request_count or each.busy_s or each.estimated_s or each.denied_count
+        ]
+        if self._cpu_clock is not None:
+            self._rescale(self._cpu_clock(), active)
+        for connection in active:
+            self.collect(connection)
+        self._charged_s = 0.0
         self._tokens = {token: row for token, row in self._tokens.items() if exists(token)}
         self._clients = {
             key: row
@@ -79,11 +93,18 @@ class UsageTable:
             and (row.requests_per_s > _IDLE_REQUESTS_PER_S or row.busy_share > _IDLE_BUSY_SHARE)
         }
 
+    def _rescale(self, cpu_s: float, active: list[Connection]) -> None:
+        used_s, self._cpu_s = cpu_s - self._cpu_s, cpu_s
+        estimated_s = sum(each.estimated_s + each.request_count * _REQUEST_S for each in active)
+        left_s = max(used_s - self._charged_s - estimated_s, _MEASURED_SHARE_MIN * used_s)
+        measured_s = sum(each.busy_s for each in active)
+        self._measured_scale = left_s / measured_s if measured_s > left_s else 1.0
+
     def collect(self, connection: Connection) -> None:
         """Move a connection's counters into the table. Nothing is kept of a client that was not admitted."""
-        requests, denied, busy_s = connection.take_usage()
+        requests, denied, measured_s, estimated_s = connection.take_usage()
         if connection.was_admitted:
-            busy_s += requests * _REQUEST_S
+            busy_s = measured_s * self._measured_scale + estimated_s + requests * _REQUEST_S
             self.charge(
                 connection.principal, connection.client_label, busy_s, requests=requests, denied=denied
             )
@@ -91,6 +112,7 @@ class UsageTable:
     def charge(self, token: str, client: str, busy_s: float, *, requests: int = 0, denied: int = 0) -> None:
         """Add to the rows of a token and of one of its clients."""
         key = token, client
+        self._charged_s += busy_s
         if key not in self._clients:
             if len(self._clients) >= CLIENTS_MAX:
                 for row in sorted(self._clients.values(), key=_BY_LOAD)[: CLIENTS_MAX // 2]:
