@@ -22,7 +22,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options import Options
 from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.semaphore import operations as semaphore
-from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.store.operations import Commit, CommitInOrder
 from raftcoord.objects.store.state import Store
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
@@ -57,6 +57,7 @@ def on_queues(rng: random.Random, fence: int) -> Operation[Any]:
     ]
     rare = [
         Commit([], [queue.Put(one, values, wait=False) for one in names]),
+        CommitInOrder([], [queue.Put(name, [value], wait=False) for value in values]),
         queue.Configure(name, Options(maxsize=rng.choice([0, 3, 4, 4]))),
         queue.Get(name, queue.ALL, wait=False),
         queue.Nack(name, fence),

@@ -28,6 +28,7 @@ from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.wait_queue import Waiter
 from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.queue.operations import Ack, Put
+from raftcoord.objects.queue.replica.admission import must_retry_puts
 from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.listing import names_in_order
@@ -254,10 +255,13 @@ class Store(ObjectKind[Any]):
         return self._kinds_by_change()[type(write)].handlers[type(write)](session, sequence, write)
 
     def must_retry(self, operation: Operation[Any]) -> bool:
-        parts: Sequence[Operation[Any]] = ()
-        if isinstance(operation, Commit | UseReserve):
-            parts = operation.changes if isinstance(operation, Commit) else [operation.write]
-        return any(self._kinds_by_change()[type(part)].must_retry(part) for part in parts)
+        write = operation.write if isinstance(operation, UseReserve) else operation
+        parts: Sequence[Operation[Any]] = write.changes if isinstance(write, Commit) else [write]
+        by_queue: dict[bytes, list[Put]] = {}
+        for part in parts:
+            if isinstance(part, Put):
+                by_queue.setdefault(part.name, []).append(part)
+        return any(must_retry_puts(self.context.kinds["queues"], puts) for puts in by_queue.values())
 
     def _kinds_by_change(self) -> dict[type[Any], ObjectKind[Any]]:
         if not self._kinds:

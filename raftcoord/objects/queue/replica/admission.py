@@ -17,7 +17,6 @@ from raftcoord.objects.queue.operations import Put, PutLabelled
 from raftcoord.objects.queue.options import NO_OPTIONS, Declared, OptionMap, as_map
 from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.versions import CUMULATIVE_PUT_CHECK_SINCE, DEAD_LETTER_CHECK_SINCE
 
 FULL: Final[Result] = (int(Code.FULL), None)
@@ -57,12 +56,12 @@ def _check_options(
     return EXCEEDS_MAXSIZE if 0 < (options.maxsize or 0) < count else None
 
 
-def may_be_full(queue: Queue | None, put: Put) -> bool:
-    """Whether a put could find the queue full, alone or after the other puts of a transaction."""
-    if queue is None:
+def must_retry_puts(kind: ObjectKind[Queue], puts: Sequence[Put]) -> bool:
+    """Whether non-blocking puts to one queue do not fit, but might once its deferred waiters are served."""
+    queue = kind.table.get(puts[0].name)
+    if queue is None or not kind.context.serving.is_deferred(kind, queue.name):
         return False
-    is_bounded = queue.maxsize or (put.options is not None and put.options.maxsize)
-    return bool(is_bounded or queue.putters) or not queue.has_room(BATCH_ITEMS_MAX)
+    return bool(queue.putters) or precheck_puts(kind, puts) == FULL
 
 
 def count_movable(kind: ObjectKind[Queue], target: bytes, count: int) -> int | Result:

@@ -195,8 +195,8 @@ class Queues(QueueControl):
                 return is_deferred(self, operation.name)
             case Move():
                 return is_deferred(self, operation.name, operation.target)
-            case Put(wait=False) if is_deferred(self, operation.name):
-                return admission.may_be_full(self.table.get(operation.name), operation)
+            case Put(wait=False):
+                return admission.must_retry_puts(self, [operation])
             case ClaimMany(names=[_, _, *_]) if is_deferred(self, *operation.names):
                 # A claim from another queue could pass over a higher priority in the deferred queue.
                 queues = filter(None, map(self.table.get, operation.names))
