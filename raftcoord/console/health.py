@@ -25,6 +25,11 @@ _PERMANENT_LOSS_TEXT: Final = (
 )
 _LOCAL_RESTART_HINT: Final = ". `raftcoord up` restarts it automatically; with a `LocalCluster`, call `heal`"
 _PERMISSIVE_TEXT: Final = "Authentication is permissive: clients without a token are admitted and recorded."
+_NO_MEMBER_TEXT: Final = (
+    "Cannot tell whether there is a leader: only replicas that have not rejoined the cluster responded. "
+    "Run this command on another replica, or pass its address with --address"
+)
+_ADMISSION_PREFIX: Final = "admission to the cluster"  # in `missing`, if a replica has lost its data
 _CONFIG_PATH: Final = "/etc/raftcoord.toml"  # the path that the manual uses
 
 
@@ -243,6 +248,25 @@ def _setup_stage(rows: list[dict[str, Any]]) -> str:
     return ""
 
 
+def _is_outside_cluster(rows: list[dict[str, Any]]) -> bool:
+    """Return whether a cluster exists, but only replicas without data responded, which know no leader."""
+    reachable = [row for row in rows if row["reachable"]]
+    is_rejoining = any(each.startswith(_ADMISSION_PREFIX) for row in reachable for each in row["missing"])
+    return is_rejoining and not any(row["formed"] for row in reachable)
+
+
+def _no_leader_text(summary: dict[str, Any]) -> str:
+    rows = summary["replicas"]
+    if _is_outside_cluster(rows):
+        return _NO_MEMBER_TEXT
+    verb = "is" if 1 in (summary["reachable"], len(rows)) else "are"
+    count = f"{summary['reachable']} of {count_text(len(rows), 'replica')} {verb} reachable"
+    if summary["reachable"]:
+        return f"There is no leader, so clients are blocked: {_setup_stage(rows) or count}"
+    others = ". Try other replicas with --address HOST:PORT,…" if len(rows) == 1 else ""
+    return f"Cannot tell whether there is a leader: {count}{others}"
+
+
 def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
     if summary["problem"]:
         yield Problem(summary["problem"], True)
@@ -257,15 +281,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         yield Problem(f"Access denied. {denial}. {auth_hint}, then run this command again", True)
         return
     if summary["leader"] is None:
-        verb = "is" if 1 in (summary["reachable"], len(rows)) else "are"
-        count = f"{summary['reachable']} of {count_text(len(rows), 'replica')} {verb} reachable"
-        if stage := _setup_stage(rows):
-            yield Problem(f"There is no leader, so clients are blocked: {stage}", True)
-        elif summary["reachable"]:
-            yield Problem(f"There is no leader, so clients are blocked: {count}", True)
-        else:
-            others = ". Try other replicas with --address HOST:PORT,…" if len(rows) == 1 else ""
-            yield Problem(f"Cannot tell whether there is a leader: {count}{others}", True)
+        yield Problem(_no_leader_text(summary), True)
     elif _is_leader_unreachable(summary):
         yield Problem(
             f"The leader {summary['leader']} does not respond at {summary['leader_address']}, so clients on "
@@ -281,7 +297,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         yield Problem(_PERMANENT_LOSS_TEXT, False, "raftcoord recover --help")
     for row in rows:
         if row["reachable"]:
-            yield from _replica_problems(row, replica_label(row, rows), commands)
+            yield from _replica_problems(row, rows, commands)
     if summary["leader"] is not None:
         yield from _out_of_sync_problems(summary, commands)
     yield from _membership_problems(summary, commands)
@@ -353,12 +369,18 @@ def _lost_replica_problems(
         )
 
 
-def _replica_problems(row: dict[str, Any], name: str, commands: CommandFormatter) -> Iterator[Problem]:
+def _replica_problems(
+    row: dict[str, Any], rows: list[dict[str, Any]], commands: CommandFormatter
+) -> Iterator[Problem]:
+    name = replica_label(row, rows)
     if flaw := row.get("secret_flaw"):  # 0.2.0 reports neither this nor `warnings`
         text = f"The cluster is open to unauthorized access: the secret of {name} {flaw}"
         yield Problem(text, False, "openssl rand -hex 32")
     for missing in row["missing"]:
-        yield Problem(f"{name} is waiting for {missing}", False)
+        # The later sentences suggest `member replace`, which fails unless it reaches a member.
+        is_futile = missing.startswith(_ADMISSION_PREFIX) and _is_outside_cluster(rows)
+        reason = missing.partition(". ")[0] if is_futile else missing
+        yield Problem(f"{name} is waiting for {reason}", False)
     if row["problem"]:
         log = "" if row.get("ends_with_owner") else "journalctl -u raftcoord"
         yield Problem(f"{name} is blocked: {row['problem']}", False, log if row["disk_has_room"] else "df -h")

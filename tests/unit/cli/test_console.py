@@ -24,6 +24,7 @@ from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted
 from raftcoord.objects.client.names_handle import NameScope
 from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sanitize import escape_controls
+from raftcoord.storage.eligibility import _AWAITING_REJOIN
 from tests.support.autojump_loop import until
 from tests.support.server_harness import serving
 
@@ -179,6 +180,21 @@ def test_health_check_suggests_command_for_each_problem(
 def test_health_check_does_not_suggest_upgrade_blocked_by_replica(other: dict[str, Any]) -> None:
     seen = {**HEALTHY, "upgrade": "`blocked`", "replicas": [other, replica(cluster_version_max=2)]}
     assert "raftcoord upgrade" not in [each.command for each in find_problems(seen, DEFAULT_FORMATTER)]
+
+
+@pytest.mark.parametrize("bootstrap", ["auto", "manual"])
+def test_health_check_of_wiped_replica_alone_refers_to_other_replicas(bootstrap: str) -> None:
+    wiped = replica(name="r3", formed=False, bootstrap=bootstrap, missing=[_AWAITING_REJOIN])
+    cause, waiting = find_problems({**HEALTHY, "leader": None, "replicas": [wiped]}, DEFAULT_FORMATTER)
+    assert cause.text.startswith("Cannot tell whether there is a leader")
+    assert "on another replica" in cause.text
+    assert "put that directory back" in waiting.text
+    assert "raftcoord member replace" not in waiting.text
+
+    (waiting,) = find_problems({**HEALTHY, "replicas": [replica(), wiped]}, DEFAULT_FORMATTER)
+    assert "raftcoord member replace" in waiting.text
+    leaderless = {**HEALTHY, "leader": None, "replicas": [replica(), wiped]}
+    assert find_problems(leaderless, DEFAULT_FORMATTER)[0].text.startswith("There is no leader")
 
 
 def test_health_check_suggests_replacing_down_replica_only_with_leader() -> None:
