@@ -166,11 +166,17 @@ def _prepare_tls(config: ServerConfig) -> Certificate:
 
 
 def _finish_check(loaded: LoadedConfig, certificate: Certificate) -> int:
-    """Check the certificates of a valid configuration, and print the result. Raises TlsError."""
+    """Check the files that a valid configuration names, and print the result. Raises TlsError."""
     now_s = time.time()
     check_certificate(certificate, now_s)
     expiring = OperatorWarnings(now_s=now_s, certificates=certificate.expiries()).warnings()
-    for warning in (*loaded.warnings, *expiring.values()):
+    warnings = [*loaded.warnings, *expiring.values()]
+    if (backup_dir := loaded.config.backup_dir) and not os.path.isdir(backup_dir):
+        warnings.append(
+            f"backup_dir: {backup_dir} is missing or is not an accessible directory. "
+            "Create or mount it before you run `raftcoord init`"
+        )
+    for warning in warnings:
         print(sanitize_error(f"warning: {warning}"), file=sys.stderr)
     print(f"The configuration of {loaded.config.name} is valid.")
     return ExitCode.STOPPED

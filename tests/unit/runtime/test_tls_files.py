@@ -64,3 +64,13 @@ def test_serve_check(files, tmp_path, capsys, change, code, message):
     assert main(["--config", str(tmp_path / "config"), "--check"]) == code
     assert message in "".join(capsys.readouterr())
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("create", "warns"), [(Path.mkdir, False), (Path.touch, True), (lambda path: None, True)]
+)
+def test_serve_check_warns_of_missing_backup_dir(tmp_path, capsys, create, warns):
+    backups = tmp_path / "backups"
+    create(backups)
+    assert main(["--name=r1", f"--data-dir={tmp_path / 'data'}", f"--backup-dir={backups}", "--check"]) == 0
+    assert (f"warning: backup_dir: {backups} " in capsys.readouterr().err) == warns
