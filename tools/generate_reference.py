@@ -197,7 +197,7 @@ def alerts() -> str:
     (group,) = yaml.safe_load((ROOT / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
     rows = ["| Alert | Meaning | What to do |", "|---|---|---|"]
     for rule in group["rules"]:
-        summary = re.sub(r"(queue|gateway|task) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
+        summary = re.sub(r"(queue|gateway|task|leader) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
         summary = re.sub(r"\{\{ \$labels\.\w+ }}", "a replica", summary)
         summary = summary[0].upper() + summary[1:]
         advice = re.sub(

@@ -222,7 +222,8 @@ class DataDirectory:
             ) or _directory_with_data(disk, path):
                 raise DataDirectoryError(
                     f"data directory {path} already holds a replica's data: choose a new directory, "
-                    "or delete it if an interrupted command left it behind"
+                    "or move this directory away. A replica writes its identity there at its first start, "
+                    "even if it never joins a cluster"
                 )
             return _new_owner(rng, name, joins=False, older=older)
 

@@ -87,7 +87,8 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
     click.option(
         "--retry-delay",
         type=Duration(),
-        help="Delay before the first retry; doubles after each further failure.  [default: 1s]",
+        help="Delay before the first retry; doubles after each further failure.  "
+        "[default: current setting, or 1s]",
     ),
     click.option(
         "--max-deliveries",
@@ -97,7 +98,8 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
     click.option(
         "--dead-letters",
         metavar="QUEUE",
-        help="Dead-letter queue for items that reach --max-deliveries.  [default: drop them]",
+        help="Dead-letter queue for items that reach --max-deliveries.  "
+        "[default: current setting, or drop them]",
     ),
 )
 
