@@ -36,6 +36,8 @@ _CROWDS = (
     ("work2", {"put_much_work": 3, "claim_ack": 6, "claim_nack": 2}),
     ("l1", {"read_lock": 5, "write_lock": 1}),
     ("e1", {"event_wait": 6, "event_set": 1, "event_clear": 2}),
+    ("turns", {"take_turn": 9, "retry_after": 1}),
+    ("p2", {"barrier_wait": 9, "abort_barrier": 1, "reset_barrier": 4}),
 )
 
 

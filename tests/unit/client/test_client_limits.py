@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from raftcoord import aio
+from raftcoord.client.deadline import Deadline
+from raftcoord.objects.limit import compat_handle
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion, WrongType
@@ -73,6 +75,17 @@ async def test_rate_limit_uses_reservations_on_older_cluster(peer: Peer, client:
     assert await limit.retry_after() == 2.5
     assert [(one.cost, one.wait_ms_max) for one in peer.asked(Reserve)] == [(1, TTL_MS_MAX), (0, TTL_MS_MAX)]
     assert not peer.of(Take, Until)
+
+
+@connected(
+    hello=lambda *_: welcome(version=2), answers=scripted({Reserve: lambda request: ok(request, [0, 1])})
+)
+async def test_late_fallback_to_reservations_still_asks_the_leader(peer: Peer, client: aio.Client) -> None:
+    deadline = Deadline(0.02, asyncio.get_running_loop().time, "limit")
+    deadline.left_s()  # for the `Take` that the cluster did not support
+    await asyncio.sleep(0.03)
+    assert await compat_handle.acquire(aio.RateLimit("api", client=client), 1, 1000, 1, deadline)
+    assert [one.wait_ms_max for one in peer.asked(Reserve)] == [0]
 
 
 @connected(
