@@ -77,6 +77,7 @@ class NegativeResults:
         self._session_lost_at = -math.inf
         start, respond, deliver = dispatcher._start, dispatcher.on_response, dispatcher._deliver
         attach, detach, replace_session = dispatcher.attach, dispatcher.detach, dispatcher.replace_session
+        note_discovery = dispatcher.note_discovery
 
         def watched_start(*arguments: Any) -> Call:
             call = start(*arguments)
@@ -102,6 +103,11 @@ class NegativeResults:
             self._outages[now()] = math.inf
             detach()
 
+        def watched_discovery(*, is_failover: bool) -> None:
+            if is_failover and dispatcher._is_first_discovery:  # a new client has found no leader
+                self._outages[now()] = math.inf
+            note_discovery(is_failover=is_failover)
+
         def watched_replace(*arguments: Any) -> None:
             self._session_lost_at = now()
             replace_session(*arguments)
@@ -112,6 +118,7 @@ class NegativeResults:
             _deliver=watched_deliver,
             attach=watched_attach,
             detach=watched_detach,
+            note_discovery=watched_discovery,
             replace_session=watched_replace,
         )
 
