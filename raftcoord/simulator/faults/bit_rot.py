@@ -59,23 +59,21 @@ class BitFlip:
 
     def inject(self, disk: FaultyDisk) -> None:
         """Flip the bit."""
-        self._put(disk, self.bad)
+        inode = disk.files.get(self.path)
+        for data in (inode.current, inode.durable) if inode is not None else ():
+            if self.offset < len(data):
+                data[self.offset] = self.bad
 
     def repair(self, disk: FaultyDisk) -> None:
         """Flip the bit back."""
-        self._put(disk, self.good)
+        if self.path in disk.files:
+            disk.files[self.path].restore([(self.offset, self.good, self.bad)])
 
     def is_present(self, disk: FaultyDisk) -> bool:
         """Whether the original batch or snapshot is still there, with the flipped bit."""
         inode, corrupted = disk.files.get(self.path), bytearray(self.original)
         corrupted[self.offset - self.start] = self.bad
         return inode is not None and inode.current[self.start : self.start + len(corrupted)] == corrupted
-
-    def _put(self, disk: FaultyDisk, value: int) -> None:
-        inode = disk.files.get(self.path)
-        for data in (inode.current, inode.durable) if inode is not None else ():
-            if self.offset < len(data):
-                data[self.offset] = value
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from raftcoord.simulator.faults.bit_rot import Corruption, marked_batch
 from raftcoord.simulator.faults.damage import (
     IN_PLACE_SHAPES,
     Image,
+    Overwrite,
     Replacement,
     choose_damage,
     hides_recent_writes,
@@ -159,5 +160,6 @@ def _undo(host: CheckedHost, damage: list[Corruption]) -> None:
     if host.corruptions is damage:
         host.corruptions = []
         for each in damage:
-            if each.is_present(host.disk.store):  # otherwise the replica has rewritten the file
+            # The replica may have rewritten the file. An overwritten block can be partly left even then.
+            if isinstance(each, Overwrite) or each.is_present(host.disk.store):
                 each.repair(host.disk.store)

@@ -42,17 +42,22 @@ class Overwrite:
     inode: Inode = field(repr=False)  # a later file of the same name may have the same bytes, such as zeros
     bad: bytes = field(repr=False)
     original: bytes = field(repr=False)
+    _rewritten: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def inject(self, disk: FaultyDisk) -> None:
-        self._put(self.bad)
+        for data in (self.inode.current, self.inode.durable):
+            data[self.start : self.start + self.size_bytes] = self.bad
+        self.inode.observers.append(self._on_write)
 
     def repair(self, disk: FaultyDisk) -> None:
-        """Undo the damage, but keep what the replica has appended in the part that was blank."""
-        now = bytes(self.inode.current[self.start : self.start + self.size_bytes])
-        used, garbage = self._used_bytes, self.size_bytes
-        while garbage > used and now[garbage - 1] == self.bad[garbage - 1]:
-            garbage -= 1
-        self._put(self.original[:used] + now[used:garbage] + self.original[garbage:])
+        """Undo what is left of the damage, and keep what the replica has written since."""
+        self.inode.observers.remove(self._on_write)
+        self.inode.restore(
+            (at, good, bad)
+            for at, (good, bad) in enumerate(zip(self.original, self.bad, strict=True), self.start)
+            if good != bad and at not in self._rewritten
+        )
+        self._rewritten.clear()
 
     def is_present(self, disk: FaultyDisk) -> bool:
         found = self.inode.current[self.start : self.start + self._used_bytes]
@@ -64,9 +69,10 @@ class Overwrite:
         used = len(self.original.rstrip(b"\0"))
         return used if self.bad[:used] != self.original[:used] else self.size_bytes
 
-    def _put(self, contents: bytes) -> None:
-        for data in (self.inode.current, self.inode.durable):
-            data[self.start : self.start + self.size_bytes] = contents
+    def _on_write(self, data: bytes, offset: int) -> None:
+        """Record the written bytes that happen to equal the damage, which `repair` must not revert."""
+        overlap = range(max(offset, self.start), min(offset + len(data), self.start + self.size_bytes))
+        self._rewritten.update(at for at in overlap if data[at - offset] == self.bad[at - self.start])
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import asyncio
 import errno
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -29,7 +29,7 @@ class Inode:
     """A file's visible contents, its durable contents, and every version of each page since the last sync.
 
     `path` is the file's latest name, even for handles that were opened under another. `lost` holds the bad
-    sectors, which are unreadable until they are overwritten.
+    sectors, which are unreadable until they are overwritten. `observers` get each write's data and offset.
     """
 
     path: str = ""
@@ -37,8 +37,11 @@ class Inode:
     durable: bytearray = field(default_factory=bytearray)
     unsynced: dict[int, list[bytes]] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
+    observers: list[Callable[[bytes, int], None]] = field(default_factory=list)
 
     def write(self, data: bytes, offset: int) -> None:
+        for observer in self.observers:
+            observer(data, offset)
         end = offset + len(data)
         if end > len(self.current):
             self.current.extend(bytes(end - len(self.current)))
@@ -47,6 +50,17 @@ class Inode:
             version = bytes(self.current[page * PAGE_BYTES : (page + 1) * PAGE_BYTES])
             self.unsynced.setdefault(page, []).append(version)
             self.lost.discard(page)
+
+    def restore(self, changes: Iterable[tuple[int, int, int]]) -> None:
+        """Undo each (offset, good byte, bad byte) in every version of the file that has the bad byte."""
+        for offset, good, bad in changes:
+            for data in (self.current, self.durable):
+                if offset < len(data) and data[offset] == bad:
+                    data[offset] = good
+            page, at = divmod(offset, PAGE_BYTES)
+            for index, version in enumerate(self.unsynced.get(page, ())):
+                if at < len(version) and version[at] == bad:
+                    self.unsynced[page][index] = version[:at] + bytes([good]) + version[at + 1 :]
 
     def read(self, contents: bytearray, length: int, offset: int) -> bytes:
         """Return a slice of `contents`. Raises EIO if it includes a bad sector."""
