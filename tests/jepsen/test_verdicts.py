@@ -39,10 +39,15 @@ class TestVerdict:
         assert registers().judged("register", doubts=["skipped partition"]) == UNKNOWN
 
     @pytest.mark.parametrize(
-        ("error", "verdict"), [("'x' is not set", INVALID), ("'x' was not set within 1 s", VALID)]
+        ("error", "verdict"),
+        [
+            ("CallTimeout: variable 'x' is not set", INVALID),
+            ("CallTimeout: variable 'x' was not set within 1 s", INVALID),
+            ("NoAnswer: no leader", VALID),
+        ],
     )
     def test_register_checker_rejects_unset_read_after_write(self, error: str, verdict: str) -> None:
-        history = registers().call("read", None, kind="fail", error=f"CallTimeout: variable {error}")
+        history = registers().call("read", None, kind="fail", error=error)
         assert history.judged("register") == verdict
 
     def test_jepsen_verdict_is_unknown_if_operation_never_succeeded(self) -> None:
@@ -168,7 +173,7 @@ class TestFinalCalls:
             assert judged_with_backup("lock", history, restored) == verdict
 
     def test_jepsen_verdict_is_unknown_if_final_read_fails(self) -> None:
-        for kind, error in (("fail", "CallTimeout: not answered"), ("info", "OutcomeUnknown: not answered")):
+        for kind, error in (("fail", "NoAnswer: not answered"), ("info", "OutcomeUnknown: not answered")):
             history = registers().call("read", None, kind=kind, error=error, client="9:final", process=9)
             assert history.judged("register") == UNKNOWN
         history = registers().call("cas", [None, 7], kind="fail", error="Refused: no", client="9:final")
