@@ -80,6 +80,7 @@ def test_one_file_serves_deployment_restart_disk_replacement_and_restore(tmp_pat
     deploy += on(commands("systemd", "--wait"), 1) + on(commands("systemd", "token add"), 1)
     start, wait = commands("backup-and-restore", "systemctl start"), commands("backup-and-restore", "--wait")
     retire = commands("backup-and-restore", "systemctl stop")
+    wait_for_log = "until grep -q 'to join the restored cluster' host3/log; do sleep 0.2; done"
     steps = {
         "deployed": deploy,
         "deployed again": deploy,
@@ -89,7 +90,7 @@ def test_one_file_serves_deployment_restart_disk_replacement_and_restore(tmp_pat
         + on(commands("systemd", "--wait"), 1),
         "restored": on(retire, *HOSTS)
         + on(commands("backup-and-restore", "raftcoord restore"), 3)
-        + on(f"{start}; until grep -q 'a majority of' host3/log; do sleep 0.2; done", 3)
+        + on(f"{start}; timeout 30 sh -c {shlex.quote(wait_for_log)}", 3)
         + on("systemctl stop raftcoord", 3)  # it must obey SIGTERM while it waits
         + on(start, *HOSTS)
         + on(wait, 1),
