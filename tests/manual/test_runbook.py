@@ -42,7 +42,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     **dict.fromkeys(
         (
             f"raftcoord queue {command}"
-            for command in ("items jobs", "take-back", "pause", "cancel", "resume")
+            for command in ("status jobs", "items jobs", "take-back", "pause", "cancel", "resume")
         ),
         "it needs a hung worker; the CLI tests cover it",
     ),
