@@ -3,8 +3,6 @@
 Invariants:
   1. Unless forced, a deletion never takes an ephemeral variable, a lease or a latch from a live client. The
      state machine checks this, because an object can be acquired after it was listed.
-  2. Unless forced, a latch that is counting is kept, because it would restart and never open. A read just
-     before the deletion checks this: a finished latch cannot count again until it is deleted.
 """
 
 from __future__ import annotations
@@ -48,7 +46,10 @@ def is_in_use(info: ObjectInfo) -> bool:
 async def split_counting_latches(
     infos: Sequence[ObjectInfo], client: aio.Client
 ) -> tuple[list[ObjectInfo], list[ObjectInfo]]:
-    """Return the latches that have been counted down but are not open yet, and the other objects."""
+    """Return the latches that have been counted down but are not open yet, and the other objects.
+
+    Deleting such a latch restarts it, so it never opens.
+    """
     latches = [info for info in infos if info.kind == "latch"]
     counting = dict.fromkeys(
         compress(latches, await _in_batches(latches, lambda info: _is_counting(info, client)))
@@ -97,8 +98,6 @@ async def _delete(info: ObjectInfo, client: aio.Client, *, force: bool) -> bool:
     if force or info.kind not in _GUARDED:
         await _DELETE[info.kind](info.name, client)
         return True
-    if info.kind == "latch" and await _is_counting(info, client):
-        return False
     key = client.key_of(info.name)
 
     async def send(operation: Operation[Any]) -> Any:

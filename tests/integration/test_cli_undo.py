@@ -56,6 +56,8 @@ def test_cli_rm_keeps_counting_latch(cli, client, monkeypatch):
     monkeypatch.setattr("click.confirm", lambda *_, **__: (parts.delete(), parts.count_down()))
     assert cli("rm", "import/parts").code == 1  # it started again during the prompt
     assert cli("rm", "import/parts", "--yes", "--force").out == "deleted 1 latch\n"
+    parts.count_down()
+    assert cli("rm", "import/parts", "--yes", "--kind", "latch").out == "deleted 1 latch\n"
     parts.count_down(3)
     assert cli("rm", "import/parts", "--yes").out == "deleted 1 latch\n"
 

@@ -126,9 +126,9 @@ def rm(name: str, prefix: str, everything: bool, kind: str | None, force: bool, 
     Deletes variables, queues, topics, events, schedules, semaphores and latches, after asking for
     confirmation. Locks, barriers and rate limits are not affected.
 
-    Semaphores with a lease, and latches that are counting or have a waiter, are kept and reported. So are the
-    service registrations, election values and other ephemeral variables under a --prefix. Exits with 1 if
-    nothing matches, or if the object NAME was kept.
+    Semaphores with a lease and latches with a waiter are kept and reported. So are latches that are still
+    counting, unless you pass --kind latch, and the service registrations, election values and other ephemeral
+    variables under a --prefix. Exits with 1 if nothing matches, or if the object NAME was kept.
 
     `raftcoord copy-from` restores deleted variables and queues from a backup, but no other objects.
     """
@@ -148,20 +148,17 @@ def rm(name: str, prefix: str, everything: bool, kind: str | None, force: bool, 
             hint = hint or "list objects with `raftcoord ls`"
             raise CommandError(f"found no deletable objects {selection}; {hint}")
         forced = DELETABLE_KINDS if force else ("variable",) if name else ()
-        chosen: list[ObjectInfo] = []
-        in_use: list[ObjectInfo] = []
-        unsupported: list[ObjectInfo] = []
-        counting, infos = ([], infos) if force else client.run(split_counting_latches(infos, client.aio))
-        for info in infos:
-            if info.kind not in forced and is_in_use(info):
-                in_use.append(info)
-            elif info.kind not in forced and needs_upgrade(info, client.aio):
-                unsupported.append(info)
-            else:
-                chosen.append(info)
+        keeps_counting = not force and kind is None
+        counting, infos = (
+            client.run(split_counting_latches(infos, client.aio)) if keeps_counting else ([], infos)
+        )
+        chosen, in_use, unsupported = _classify(infos, forced, client.aio)
         if chosen and not yes:
             _show_names(chosen)
             _confirm(f"Delete {_kinds_text(chosen)} {selection}{_contents_text(chosen)}?")
+            if keeps_counting:  # a latch may have started during the prompt
+                started, chosen = client.run(split_counting_latches(chosen, client.aio))
+                counting += started
         gone = client.run(delete_all(chosen, client.aio, forced=forced))
     in_use += [info for info, is_gone in zip(chosen, gone, strict=True) if not is_gone]
     echo(f"deleted {_kinds_text(compress(chosen, gone)) or 'nothing'}")
@@ -171,12 +168,27 @@ def rm(name: str, prefix: str, everything: bool, kind: str | None, force: bool, 
             sys.stderr,
         )
     _report_kept(in_use, "in use; stop the clients first, or pass --force")
-    _report_kept(counting, "in use, still counting; wait for the count to reach 0, or pass --force")
+    _report_kept(counting, "in use, still counting; wait for the count to reach 0, or pass --kind latch")
     _report_kept(
         unsupported, "a safe delete needs cluster version 6; run `raftcoord upgrade`, or pass --force"
     )
     if name and not any(gone):
         raise CommandError(f"{name} was not deleted")
+
+
+def _classify(
+    infos: list[ObjectInfo], forced: tuple[str, ...], client: aio.Client
+) -> tuple[list[ObjectInfo], list[ObjectInfo], list[ObjectInfo]]:
+    """Return the objects to delete, the objects in use, and the objects that need a newer cluster version."""
+    chosen, in_use, unsupported = [], [], []
+    for info in infos:
+        if info.kind not in forced and is_in_use(info):
+            in_use.append(info)
+        elif info.kind not in forced and needs_upgrade(info, client):
+            unsupported.append(info)
+        else:
+            chosen.append(info)
+    return chosen, in_use, unsupported
 
 
 def _kinds_text(infos: Iterable[ObjectInfo]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
-from raftcoord.objects.latch.operations import CountDown, Delete, Wait
+from raftcoord.objects.latch.operations import CountDown, Wait
 from raftcoord.objects.semaphore.operations import Acquire, Release
 from raftcoord.objects.variable.operations import Set, Watch
 from raftcoord.protocol.values import pack_name
@@ -32,12 +32,10 @@ async def test_rm_keeps_object_that_was_acquired_after_listing(
     other = serve(peer, harness_at(version)).open()
     other.send(Watch(KEY, other.send(Set(KEY, b"\x01"))[1]))
     other.send(Release(KEY, other.send(Acquire(KEY, 2))[1]))
-    other.send(CountDown(KEY, 2, 2))
+    other.send(CountDown(KEY, 2, 1))
     infos = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
     assert len(infos) == (3 if version == 6 else 1)
     assert not any(map(is_in_use, infos))
-    if isinstance(meanwhile, Wait):  # an open latch has no waiters
-        other.send(Delete(KEY))
     other.send(meanwhile)
     gone = await delete_all(infos, client, forced=DELETABLE_KINDS if force else ())
     left = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
