@@ -13,7 +13,7 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def failed_command_prints_no_error() -> Iterator[None]:
     """A failed command sets its exit code but prints no error."""
-    with patched(app, report_error=lambda error: Exit.NO):
+    with patched(app, report_error=lambda error, *_: Exit.NO):
         yield
 
 
