@@ -311,9 +311,9 @@ async def test_token_in_snapshot_authenticates_without_leader(tmp_path: Path) ->
 
 
 async def test_admin_commands_work_with_replica_config_file_alone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, refused_address: str
 ) -> None:
-    monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # belongs to another cluster
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", refused_address)  # belongs to another cluster
     async with serving(tmp_path, secret=SECRET) as server:
         file = write_config(server, tmp_path)
         for line in (
@@ -328,7 +328,7 @@ async def test_admin_commands_work_with_replica_config_file_alone(
             code = await asyncio.to_thread(run_command, [*line, "--config", file])
             out, error = capsys.readouterr()
             assert (code, error) == (0, ""), line
-            assert "denied" not in out.lower()
+            assert "denied" not in out.lower().replace('"denied_per_s": 0.0}', "")
 
 
 async def test_admin_commands_work_with_replica_environment_alone(
