@@ -87,8 +87,8 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
     click.option(
         "--retry-delay",
         type=Duration(),
-        help="Delay before the first retry; doubles after each further failure.  "
-        "[default: current setting, or 1s]",
+        help="Delay before the first retry; doubles after each further failure. If omitted, the queue keeps "
+        "its setting.  [default: 1s]",
     ),
     click.option(
         "--max-deliveries",
@@ -98,8 +98,8 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
     click.option(
         "--dead-letters",
         metavar="QUEUE",
-        help="Dead-letter queue for items that reach --max-deliveries.  "
-        "[default: current setting, or drop them]",
+        help="Dead-letter queue for items that reach --max-deliveries. If omitted, the queue keeps its "
+        "setting.  [default: drop them]",
     ),
 )
 
