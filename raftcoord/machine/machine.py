@@ -230,10 +230,10 @@ class Machine:
         """Return the bytes that would count against the quota at this cluster version."""
         context = self._context
         used_bytes = max(0, context.store_bytes - context.reader_quota.held_bytes)
-        if version >= OVERHEAD_QUOTA_SINCE:
-            deadline_count = context.deadlines.count + context.delays.count
-            used_bytes += DEADLINE_BYTES * deadline_count + context.overhead_bytes
-        return used_bytes
+        if version < OVERHEAD_QUOTA_SINCE:
+            return used_bytes
+        deadline_count = context.deadlines.count + context.delays.count
+        return used_bytes + DEADLINE_BYTES * deadline_count + context.overhead_bytes
 
     @property
     def backup_ms(self) -> int | None:

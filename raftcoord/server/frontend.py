@@ -394,7 +394,7 @@ class Frontend:
             self._on_failure(events.failure)
         if events.leadership_lost:
             self._demote()
-        if self.batcher.is_leading and (events.applied or events.reads):
+        if (events.applied or events.reads) and self.batcher.is_leading:
             self._send_responses(events)
         if events.applied or events.restored:
             self._on_state_changed(events)

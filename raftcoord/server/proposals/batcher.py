@@ -260,7 +260,7 @@ class Batcher:
             batch = self._next or self._start_batch()
             estimate = self._costs.estimators[type(operation)]
             cost_us = estimate(operation) if estimate else 0
-            if batch.has_room(size_bytes, cost_us):
+            if not batch.submitted or batch.has_room(size_bytes, cost_us):
                 batch.parts += parts
                 batch.submitted.append((on_result, command.sequence, type(operation)))
                 batch.size_bytes += size_bytes
