@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import socket
 from collections import deque
 from typing import Final
@@ -17,7 +18,8 @@ _held: Final[deque[ReservedPort]] = deque()
 
 def free_addresses(count: int) -> list[str]:
     """Return sorted addresses that have no listener and are reserved for this process."""
-    ports = reserve([0] * count)
+    # `reserve` releases its ports under the macOS emulation, but Linux may assign them again at once.
+    ports = [ReservedPort() for _ in range(count)] if os.uname().sysname == "Linux" else reserve([0] * count)
     _held.extend(ports)
     while len(_held) > _HELD_MAX:
         _held.popleft().close()
