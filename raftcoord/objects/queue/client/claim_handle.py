@@ -181,9 +181,6 @@ class Claim(LeaseHandle, Generic[T]):
 
     _holdings: ClaimState
     _hold: Hold | None = None
-    _backlog: Backlog | None = None  # set while a claim from a batch waits for its work to start
-    _acks: AckSender | None = None  # set if the block does not wait for its acknowledgement
-    _failure: Sequence[Any] | None = None
 
     def __init__(
         self,
@@ -199,6 +196,10 @@ class Claim(LeaseHandle, Generic[T]):
         self._on_lost = on_lost
         self._bind_sources(sources, what)
         self._item: tuple[bytes, int, bytes | None] | None = None
+        self._hold = None
+        self._failure: Sequence[Any] | None = None
+        self._backlog: Backlog | None = None  # set while a claim from a batch waits for its work to start
+        self._acks: AckSender | None = None  # set if the block does not wait for its acknowledgement
         self._is_acquiring = False
         self.last_error_code: int | None = None  # stays None if no replica responds
 
@@ -217,7 +218,7 @@ class Claim(LeaseHandle, Generic[T]):
 
     def __del__(self) -> None:
         # Not `weakref.finalize`, which adds four objects per claim to every full garbage collection.
-        if self._hold is None or (state := self._holdings).is_entered:
+        if self._hold is None or (state := self._holdings).is_entered or self._hold.core.is_closing:
             return
         if state.is_untouched and not sys.is_finalizing() and state.is_pending:  # at exit, the client closes
             call_on_loop(state.hold.core, state.start_requeue)

@@ -53,10 +53,12 @@ _WAS_REVOKED: Final = (
 class ClaimState(Holdings):
     """The record of one claim, which outlives its `Claim`. Use it on the event loop, unless noted otherwise.
 
-    The defaults are class attributes, because a worker creates thousands of these per second.
+    Only rarely set attributes default to class attributes. Setting one can give the instance its own dict,
+    which is another object for the garbage collector.
     """
 
     # Set when the item is granted.
+    __slots__ = ("client", "hold")
     client: AsyncClientBase
     hold: Hold
 
@@ -64,16 +66,18 @@ class ClaimState(Holdings):
     on_revoked: Callable[[], object] | None = None  # stops a guarded block
     is_void = False  # the queue was closed
     is_watched = False
-    is_hidden = False  # it is in a loop's buffer, so the application is not told if it is lost
-    is_read = False  # the application has read the item's value or headers
-    is_entered = False  # the claim's own block has started
-    is_finished = False  # its acknowledgement is queued or in flight
 
-    # Only for a claim from a batch; see `backlog.py`.
-    waiting: dict[ClaimState, bool] | None = None
-    is_started = False
-    limit_s: float | None = None  # None until it is known; 0 without a time limit
-    received_at = extended_at = checked_at = 0.0
+    def __init__(self, what: str, on_lost: Callable[[], object] | None) -> None:
+        Holdings.__init__(self, what, on_lost)
+        self.is_hidden = False  # it is in a loop's buffer, so the application is not told if it is lost
+        self.is_read = False  # the application has read the item's value or headers
+        self.is_entered = False  # the claim's own block has started
+        self.is_finished = False  # its acknowledgement is queued or in flight
+        # Only for a claim from a batch; see `backlog.py`.
+        self.waiting: dict[ClaimState, bool] | None = None
+        self.is_started = False
+        self.limit_s: float | None = None  # None until it is known; 0 without a time limit
+        self.received_at = self.extended_at = self.checked_at = 0.0
 
     def on_granted(self, client: AsyncClientBase, hold: Hold) -> None:
         """Record the grant. Unlike `add`, this keeps no index by owner, since a claim has a single hold."""
