@@ -41,6 +41,7 @@ SECTIONS: Final = {
     "reads": "linearizable read throughput with 100 connections",
     "locks": "latency of an uncontended lock acquire and release",
     "connections": "write throughput with 10 and 1,000 connections",
+    "processes": "write and read throughput with 16 Python processes, which have one client each",
     "contention": "throughput of one lock, and of one counter, shared by 10 clients",
     "queues": "queue throughput with put and get, and with put and claim",
     "news": "notification latency to one watcher, and to 1, 10 and 100 subscribers",

@@ -6,7 +6,7 @@ selection: `python -m benchmarks` prints every figure.
 Invariants:
   1. Each section comes from the newest file that contains it.
   2. A table is rewritten only if all of its sections are present.
-  3. Each table says when and where it was measured.
+  3. Each table says when, where and on which version it was measured.
   4. A ratio is the quotient of the two medians beside it, so that a row agrees with itself.
 """
 
@@ -104,7 +104,10 @@ def _zones(figures: Figures) -> str:
 
 # Marker name -> the sections that the table needs, and the function that renders it.
 PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
-    "side-by-side": (("latency", "sets", "connections", "reads", "locks", "large", "fanout"), _side_by_side),
+    "side-by-side": (
+        ("latency", "sets", "connections", "reads", "processes", "locks", "large", "fanout"),
+        _side_by_side,
+    ),
     "zones": (("zones",), _zones),
     "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
@@ -145,7 +148,8 @@ def _source(about: About, figures: Figures) -> str:
     versions = [each for each in about.get("systems", ()) if " " in each and each.split()[0] in shown]
     if "Dask" in names:
         versions.append(f"Dask {about['old_dask' if figures[0].section == 'topics' else 'dask']}")
-    facts = [f"{about['cores']} cores", about["file_system"], f"Python {about['python']}", *versions]
+    facts = [f"{about['cores']} cores", about["file_system"], f"Python {about['python']}"]
+    facts += [f"{OWN} {about[OWN]}", *versions]
     rounds = f"; medians of {len(figures[0].values)} rounds" if names - {QUOTA} else ""
     return f"Measured on {about['measured_at'][:10]} with {', '.join(facts)}{rounds}."
 

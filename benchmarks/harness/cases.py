@@ -51,6 +51,7 @@ class Case:
         listeners: the number of extra connections that must be notified before a call counts as complete.
         round_trip_ms: the round-trip time between servers.
         compares_clients: whether the client library is part of what is measured, which rules out `h2load`.
+        has_own_processes: whether each connection has its own generator process, whatever setup is fastest.
     """
 
     section: str
@@ -63,6 +64,7 @@ class Case:
     round_trip_ms: float = 0
     value_bytes: int = 256
     compares_clients: bool = False
+    has_own_processes: bool = False
 
     @property
     def load(self) -> Hashable:
@@ -74,6 +76,7 @@ class Case:
             self.listeners,
             self.round_trip_ms,
             self.value_bytes,
+            self.has_own_processes,
         )
 
 
@@ -157,6 +160,18 @@ CASES: Final = (
         measure="set",
         connections=1000,
         readings=THROUGHPUT,
+    ),
+    *(
+        Case(
+            section="processes",
+            title=f"{title}, 16 processes",
+            measure=measure,
+            connections=16,
+            readings=THROUGHPUT[:1],
+            compares_clients=True,
+            has_own_processes=True,
+        )
+        for title, measure in (("256 B writes", "set"), ("linearizable reads", "get"))
     ),
     Case(
         section="contention",

@@ -108,10 +108,10 @@ async def generate(job: Job) -> Load:
         audience = NotificationProbe(teller, listeners, job.measure, job.key_prefix, job.value_bytes)
         await audience.begin()
     steps = [audience.notify] if audience else await _prepare(job, drivers)
+    gc.collect()  # before the start, or it would stagger the windows of generators that share a core
+    gc.freeze()
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
-    gc.collect()
-    gc.freeze()
     latencies: list[float] = []
     late: list[float] = []
     start = time.perf_counter() + job.warmup_s

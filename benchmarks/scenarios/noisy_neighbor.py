@@ -157,7 +157,7 @@ def main() -> None:
         others = {"etcd": Series(values=tuple(etcd_ms))} if etcd_ms else {}
         figures.append(Figure(name=load, unit="ms", section=SECTION, values=tuple(own_ms), others=others))
     if not (options.no_etcd or options.no_tokens):
-        report.save_and_announce(figures, SECTION)
+        report.save_and_announce(figures, SECTION, systems=[f"etcd {ETCD.version()}"])
     sys.exit("\n".join(missed) or 0)
 
 

@@ -6,6 +6,7 @@ Invariants:
   2. Each turn starts a new, empty cluster on the same disk, and performs the same steps.
   3. Each system gets the number of generator processes and the event loop with which it is fastest, as
      calibrated before the first round. etcd's plain writes and reads come from one `h2load` process.
+     The exception is a case with `has_own_processes`.
   4. At each round-trip time the systems run back to back, so that ratios compare adjacent measurements.
   5. CPU use is sampled over the measurement window, without the warm-up.
 """
@@ -105,6 +106,10 @@ def _uses_h2load(system: System, case: Case) -> bool:
     return system.name == "etcd" and case.measure in METHODS and not case.compares_clients
 
 
+def _setup(case: Case, fastest: Setup) -> Setup:
+    return replace(fastest, processes=case.connections) if case.has_own_processes else fastest
+
+
 def _start(system: System, folder: Path, round_trip_ms: float) -> AbstractContextManager[RunningCluster]:
     if system.members is None:
         return system.start(folder)
@@ -130,7 +135,7 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
 
 def fastest_setup(system: System, cases: Iterable[Case], folder: Path, seconds: float) -> Setup:
     """Try each of the system's generator setups, and return the one with the highest throughput."""
-    cases = [case for case in cases if not _uses_h2load(system, case)]
+    cases = [case for case in cases if not (_uses_h2load(system, case) or case.has_own_processes)]
     if not cases:
         return system.setups[0]
     # Calibrate on the first case with many connections, where the setup matters most.
@@ -173,7 +178,8 @@ def measure(
             if isinstance(cluster, Zones):
                 found.round_trips_ms.setdefault(round_trip_ms, []).append(cluster.round_trip_ms)
             for case in here.values():
-                load = run_load(cluster, _job(system, cluster, case, seconds), setups[system.name])
+                setup = _setup(case, setups[system.name])
+                load = run_load(cluster, _job(system, cluster, case, seconds), setup)
                 found.loads.setdefault((system.name, case.load), []).append(load)
                 say(f"round {number + 1}/{rounds} {system.name}, {case.title}: {_shown(load)}")
     if found.loads:
@@ -221,7 +227,9 @@ def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Fig
             others=found,
             details={
                 name: {
-                    "driven_by": "h2load" if _uses_h2load(SYSTEMS[name], case) else str(setups[name]),
+                    "driven_by": "h2load"
+                    if _uses_h2load(SYSTEMS[name], case)
+                    else str(_setup(case, setups[name])),
                     "generator_cpu": [load.generator_cpu for load in series],
                     "cluster_cpu": [load.cluster_cpu for load in series],
                     "distance_cpu": [load.distance_cpu for load in series],

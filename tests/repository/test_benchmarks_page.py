@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,8 +21,11 @@ from benchmarks.harness.cases import (
     client_cases,
     distance_title,
 )
-from benchmarks.harness.figures import Figure, Series
+from benchmarks.harness.figures import Figure, Load, Series
+from benchmarks.harness.generator import Job
 from benchmarks.scenarios import failover, side_by_side
+from benchmarks.systems.raftcoord_replicas import RAFTCOORD
+from benchmarks.systems.system import Setup
 from benchmarks.systems.zookeeper import ZOOKEEPER
 
 
@@ -44,7 +50,7 @@ def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
 
 def saved(path: Path, day: int, *figures: Figure) -> Path:
     about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": ["etcd 3.5", "redis 7"]}
-    report.save(figures, about | {"measured_at": f"2030-01-0{day}T00:00:00"}, path)
+    report.save(figures, about | {"raftcoord": f"0.{day}", "measured_at": f"2030-01-0{day}T00:00:00"}, path)
     return path
 
 
@@ -116,7 +122,8 @@ def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path
     )
     assert set(page.PARTS) - set(left) == {"growth"}
     after = text_of(copies)
-    assert "| a restart | 7.5 s |\n\nMeasured on 2030-01-02 with 2 cores, ext4, Python 3.11.\n" in after
+    source = "Measured on 2030-01-02 with 2 cores, ext4, Python 3.11, raftcoord 0.2."
+    assert f"| a restart | 7.5 s |\n\n{source}\n" in after
     assert sum(one != two for one, two in zip(*map(page.PART.split, (before, after)), strict=True)) == 0
     changed = zip(*map(page.PART.finditer, (before, after)), strict=True)
     assert [one["name"] for one, two in changed if one[0] != two[0]] == ["growth"]
@@ -131,7 +138,7 @@ def test_benchmarks_page_plot_is_redrawn_from_zone_figures(
     figures = zones(times_etcd=4, median_ms=7)
     page.write([saved(tmp_path / "a", 1, *figures)], copies)
     text = text_of(copies)
-    assert "Python 3.11, etcd 3.5; medians" in text
+    assert "Python 3.11, raftcoord 0.1, etcd 3.5; medians" in text
     assert drawn == [(figures, tmp_path / page.PLOT)]
 
 
@@ -154,3 +161,17 @@ def test_zone_benchmark_runs_failover_last_on_each_cluster() -> None:
 def test_benchmark_watchers_count_against_connection_limit_of_system(watchers: int, runs: bool) -> None:
     _, fanout = client_cases(read_bytes=1, watchers=watchers)
     assert side_by_side.can_run(ZOOKEEPER, fanout) is runs
+
+
+def test_benchmark_of_separate_processes_overrides_calibrated_setup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_load(cluster: object, job: Job, setup: Setup) -> Load:
+        return Load(operations=setup.processes, seconds=1, median_ms=1, p99_ms=1, generator_cpu=1)
+
+    monkeypatch.setattr(side_by_side, "run_load", run_load)
+    monkeypatch.setattr(side_by_side, "sync_ms", lambda _: 1)
+    system = replace(RAFTCOORD, members=None, start=lambda _: nullcontext(Mock()))
+    cases = [case for case in CASES if case.section in ("sets", "processes")]
+    figures = side_by_side.measure(cases, systems=[system], rounds=1, seconds=1, folder=tmp_path, say=print)
+    assert [figure.value for figure in figures if figure.unit == "/s"] == [2, 16, 16]
