@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from math import ceil
 
 from raftcoord.members.address_book import AddressBook
@@ -214,27 +215,28 @@ class Configuration:
             return
         if not self._bootstrap.is_announced:
             self._announce_bootstrap()
-        membership = self._membership_log.latest
-        own = membership.find(self._id)
-        voters = membership.voters if own else [*self.address_book.dial_targets(self._id, membership)]
-        # Our log may be so old that most of its voters were replaced, so a quorum of the voters that a member
-        # reports counts too. Those voters need not include a learner, or a joiner whose log does not list it
-        # yet. A joiner's dial targets include learners, which must not block it by being down.
-        is_outside = own is None or own.standing == "learner"
-        reported_views = [
-            view
-            for view in self.address_book.voter_views.values()
-            if self._id in view or (is_outside and view)
-        ]
         # Rollback detection. Otherwise: r2 votes for r1 in term 5, is restored from an older disk image, and
         # votes for r3 in term 5. Waiting for a quorum lets the peers that remember a later boot reject it
         # first; `storage/boot_history.py` lists the cases that go undetected.
-        if not any(self._boot_history.can_activate(self._id, each) for each in (voters, *reported_views)):
+        if not any(self._boot_history.can_activate(self._id, each) for each in self._witness_sets()):
             self.boot_id_relay.announce_boot_id(self._replication.connected)
         # Split-brain protection. Otherwise: r2 and r3 are presumed lost, and the cluster is recovered on r1.
         # They restart, reach each other first, and grant a lock that a client of r1 already holds.
         elif not self._boot_history.was_bootstrapped or self._transport.poll_roll_call(self._silence_s):
             self._elections.activate()
+
+    def _witness_sets(self) -> Sequence[Collection[str]]:
+        """Return the sets of voters of which any quorum may confirm the boot id (invariant 2)."""
+        membership = self._membership_log.latest
+        own = membership.find(self._id)
+        # Our log may be so old that most of its voters were replaced, so the voters that a member reports
+        # count too. Those voters need not include a learner, or a joiner whose log does not list it yet.
+        is_outside = own is None or own.standing == "learner"
+        views = self.address_book.voter_views.values()
+        reported = [view for view in views if self._id in view or (is_outside and view)]
+        # A log that does not list us is older than any member's report. The dial targets are no substitute:
+        # they include learners and omit the voter that we replace, so their majority need not be a quorum.
+        return reported if own is None and reported else [membership.voters, *reported]
 
     def _announce_bootstrap(self) -> None:
         """Adopt the initial members, and tell connected peers that the cluster is bootstrapped."""

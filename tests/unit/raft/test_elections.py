@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord.members.membership import Membership
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import EngineConfig, NotLeaderError, Role
@@ -388,3 +389,30 @@ def test_restarted_replica_activates_with_quorum_of_own_or_peer_membership(
         engine._recovered.boot_history.record_confirmation(peer)
     three.run("A")
     assert engine._elections.is_active == takes_part
+
+
+@pytest.mark.parametrize(
+    ("knowing", "hinted", "voters", "takes_part"),
+    [
+        ("XY", "XYZ", "WXYZ", False),  # A replaces W at the same address, so it has no hint for W
+        ("XYZ", "XYZ", "WXYZ", True),
+        ("LMX", "LMXYZ", "XYZ", False),  # L and M are learners
+        ("XY", "LMXYZ", "XYZ", True),
+        ("BC", "BCXYZ", "BCXYZ", False),  # the cluster has grown beyond the voters in A's log
+        ("L", "L", "", False),  # A has met only another joiner
+    ],
+)
+def test_restarted_joiner_needs_quorum_of_voters_not_of_known_addresses(
+    three: World, knowing: str, hinted: str, voters: str, takes_part: bool
+) -> None:
+    three.crash("A")
+    three.restart("A")
+    configuration, recovered = three["A"].engine._configuration, three["A"].engine._recovered
+    others = tuple(member for member in recovered.membership_log.latest.members if member.id != "A")
+    recovered.membership_log.latest = Membership(members=others)
+    configuration.address_book.add_hints({peer: f"{peer}:7788" for peer in hinted})
+    configuration.address_book.voter_views["X"] = frozenset(voters)
+    for peer in knowing:
+        recovered.boot_history.record_confirmation(peer)
+    configuration.maybe_activate()
+    assert three["A"].engine._elections.is_active == takes_part
