@@ -46,7 +46,8 @@ def run_demo() -> bool:
     started = time.monotonic()
     verdicts = []
     with LocalCluster(replicas=3) as cluster:
-        console.print(f"Started three replicas at {cluster.address}. Starting {WORKERS} worker processes.\n")
+        console.print(f"Started three replicas at {cluster.address}. Starting {WORKERS} worker processes.")
+        console.print("Their jobs raise numbers to a power, increment a counter and drain a queue.\n")
         with (
             Client(cluster.address, name="director", session_ttl="5s", token=""),
             get_context("spawn").Pool(WORKERS, connect, (cluster.address,)) as pool,
