@@ -12,6 +12,7 @@ from raftcoord.protocol.addresses import is_local
 SCHEDULE_LATE_S: Final = 60  # tolerate a queue that is briefly full
 OUT_OF_SYNC_S: Final = 5  # tolerate a voter that catches up after an election or a restart
 _LAG_MAX: Final = 10_000  # log entries; a replica this far behind needs seconds to take over as leader
+_PREFIXES_NAMED_MAX: Final = 3
 
 
 _QUORUM_LOSS_TEXT: Final = (
@@ -52,15 +53,19 @@ class Problem(NamedTuple):
 
 
 def find_problems(
-    summary: dict[str, Any], commands: CommandFormatter, schedule_problems: Sequence[Problem] = ()
+    summary: dict[str, Any],
+    commands: CommandFormatter,
+    schedule_problems: Sequence[Problem] = (),
+    full_prefixes: Sequence[str] = (),
 ) -> list[Problem]:
     """Return the problems in a status summary, urgent problems first.
 
     Args:
         schedule_problems: replace the leader's count of overdue schedules, because they name a schedule.
+        full_prefixes: the prefixes over their quota that the caller may see. The summary only counts them.
     """
     problems = [
-        *_iter_problems(summary, commands),
+        *_iter_problems(summary, commands, full_prefixes),
         *(schedule_problems or _late_schedules(summary, commands)),
     ]
     return sorted(problems, key=lambda problem: not problem.is_urgent)
@@ -192,7 +197,9 @@ def _out_of_sync_problems(summary: dict[str, Any], commands: CommandFormatter) -
         yield Problem(text, False, commands("member", "list"))
 
 
-def _quota_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+def _quota_problems(
+    summary: dict[str, Any], commands: CommandFormatter, full_prefixes: Sequence[str]
+) -> Iterator[Problem]:
     if summary["fullness"] != "has_room":
         yield Problem(
             "The store is full, and rejects new data. Delete objects to free space", True, commands("ls")
@@ -201,7 +208,9 @@ def _quota_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iter
         yield Problem("The store is more than 80 % full", False, commands("ls"))
     if count := summary.get("prefixes_full"):  # advisory, because the quota protects the other applications
         subject = "1 prefix is over its quota" if count == 1 else f"{count:,} prefixes are over their quotas"
-        text = f"{subject}, so new data is rejected there"
+        named = [repr(prefix) for prefix in full_prefixes[: min(count, _PREFIXES_NAMED_MAX)]]
+        more = f" and {count - len(named):,} more" if count > len(named) else ""
+        text = f"{subject}, so new data is rejected there" + (f": {', '.join(named)}{more}" if named else "")
         yield Problem(text, False, commands("quota", "list"), is_advisory=True)
 
 
@@ -267,7 +276,9 @@ def _no_leader_text(summary: dict[str, Any]) -> str:
     return f"Cannot tell whether there is a leader: {count}{others}"
 
 
-def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+def _iter_problems(
+    summary: dict[str, Any], commands: CommandFormatter, full_prefixes: Sequence[str] = ()
+) -> Iterator[Problem]:
     if summary["problem"]:
         yield Problem(summary["problem"], True)
         for each in summary["clusters"]:
@@ -307,7 +318,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         yield Problem(text, False)
     if summary["access"] == "observed":
         yield Problem(_permissive_mode_text(summary), False, commands("auth", "on"))
-    yield from _quota_problems(summary, commands)
+    yield from _quota_problems(summary, commands, full_prefixes)
     if summary["upgrade"] and summary["leader"] is not None and _support_same_version(rows):
         text = "All replicas run a new release. Finalize the upgrade"
         yield Problem(text, False, commands("upgrade"), is_advisory=True)

@@ -11,6 +11,7 @@ from raftcoord import ObjectInfo
 from raftcoord.console.health import Problem, find_problems
 from raftcoord.console.rows import object_row, waits_text
 from raftcoord.console.schedules import ScheduleView, find_schedule_problems
+from raftcoord.console.usage import fetch_full_prefixes
 from raftcoord.console.viewer import Listing, Viewer
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls
@@ -106,9 +107,10 @@ async def fetch_overview(viewer: Viewer) -> Overview:
         read_error = read_error or _NOT_APPLIED
     objects = [info for listing in listings for info in listing.objects]
     elections = await _fetch_elections(viewer, objects)
+    full = await asyncio.to_thread(fetch_full_prefixes, viewer.admin) if summary["prefixes_full"] else []
     return Overview(
         summary,
-        find_problems(summary, viewer.commands, find_schedule_problems(schedules, viewer.commands)),
+        find_problems(summary, viewer.commands, find_schedule_problems(schedules, viewer.commands), full),
         sort_by_contention(objects, elections),
         None if None in ages else max((age_s for age_s in ages if age_s is not None), default=None),
         all(listing.next_cursor is None for listing in listings),

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftcoord.admin.admin import Admin
 from raftcoord.console.texts import size_text
 from raftcoord.protocol.quota import PrefixUsage
 from raftcoord.protocol.sanitize import escape_controls
@@ -15,11 +16,18 @@ from raftcoord.protocol.usage import NO_TOKEN_LABEL, Usage, UsageReport
 ROWS_MAX: Final = 10  # per table
 BUSY_SHARE_MIN: Final = 0.001  # hides idle clients, such as the dashboard itself
 PREFIX_COLUMNS: Final = ("prefix", "used", "quota", "use", "state")
+_PREFIXES_TIMEOUT_S: Final = 1.0  # a silent replica must not delay a diagnosis for long
 _NO_PREFIX_LABEL: Final = "(no prefix)"
 _STATE_TEXTS: Final = {
     "full": "full: refuses new data",
     "overfull": "overfull: refuses new data, locks and waits",
 }
+
+
+def fetch_full_prefixes(admin: Admin) -> list[str]:
+    """Return the prefixes that are over their quota, as far as the caller's token may see them."""
+    report = admin._usage(_PREFIXES_TIMEOUT_S)
+    return [row.prefix for row in report.prefixes if row.state != "ok"] if report else []
 
 
 def notable_usage(report: UsageReport) -> UsageReport:

@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -392,10 +393,33 @@ def test_web_ui_pauses_queue_and_takes_back_reschedules_and_cancels_item(
         assert perform("Resume", "Queue resumed") == (False, 0, 0, 0)
 
 
+def test_web_ui_leads_from_stall_banner_to_take_back_and_names_full_prefix(tmp_path: Path) -> None:
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Client(cluster.address, set_as_default=False) as client,
+        page_of(cluster) as url,
+        Browser(tmp_path / "profile") as browser,
+    ):
+        jobs = Queue("crawler/pages", client=client, deliveries_max=1, dead_letter="crawler/failed")
+        jobs.put_many(["fails", "hangs", "waits"])
+        jobs.claim(timeout=60).nack()
+        with jobs.claim(timeout=60):
+            Admin(cluster.address).set_quota("crawler/", 1)
+            browser.open(url)
+            browser.until(f"/over its quota.*'crawler.'/.test({text_of('#health .problems')})")
+            while not jobs.status().is_stalled:  # takes a minute
+                time.sleep(1)
+            click(browser, "#stalled button", "Show the items")
+            assert browser.run(text_of("#health .verdict")) == "Cluster healthy"
+            browser.until(f"/Take back.*Requeue|Requeue.*Take back/s.test({text_of('#queue')})")
+            main_actions = "[...document.querySelectorAll('#queue .primary')].map((one) => one.innerText)"
+            assert browser.run(main_actions) == ["Take back"]
+
+
 def test_web_ui_shows_failed_replica_after_failover(tmp_path: Path) -> None:
     with LocalCluster() as cluster, page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
-        browser.until(f"{text_of('#verdict')} === 'Healthy'")
+        browser.until(f"{text_of('#verdict')} === 'Cluster healthy'")
         leader = cluster.leader()
         cluster.kill(leader)
         browser.until(f"{text_of('#verdict')} === 'Degraded'")

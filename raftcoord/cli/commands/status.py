@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any, Final
 
 import click
@@ -25,6 +26,7 @@ from raftcoord.console.health import (
     verdict_of,
 )
 from raftcoord.console.texts import json_text, objects_text, size_text, uptime_text
+from raftcoord.console.usage import fetch_full_prefixes
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.sanitize import escape_controls
 
@@ -106,7 +108,9 @@ def _store_line(summary: dict[str, Any]) -> str:
 
 def _print_clusters(summary: dict[str, Any], commands: CommandFormatter) -> None:
     if not summary["clusters"]:
-        _print_summary(summary, commands)
+        _print_summary(
+            summary, commands, fetch_full_prefixes(make_admin()) if summary["prefixes_full"] else ()
+        )
         return
     console = table_console()
     for cluster in summary["clusters"]:
@@ -121,7 +125,9 @@ def _print_clusters(summary: dict[str, Any], commands: CommandFormatter) -> None
     console.print(summary["problem"])
 
 
-def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT_FORMATTER) -> None:
+def _print_summary(
+    summary: dict[str, Any], commands: CommandFormatter = DEFAULT_FORMATTER, full_prefixes: Sequence[str] = ()
+) -> None:
     rows = summary["replicas"]
     table = make_table(_COLUMNS)
     for row in rows:
@@ -134,7 +140,7 @@ def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT
     console.print(table)
     if summary["reachable"]:
         console.print(f"\n{_format_summary(summary)}")
-    for problem in find_problems(summary, commands):
+    for problem in find_problems(summary, commands, full_prefixes=full_prefixes):
         # If no replica responded, the address or the token is not worth repeating.
         text = commands.complete(problem.text) if summary["reachable"] else problem.text
         console.print(escape_controls(str(problem._replace(text=text))))

@@ -17,7 +17,8 @@ find("#health .charts").append(
   chart("waiters", "Waiting calls"),
 );
 
-const TONES = { Healthy: "good", Degraded: "warn" }; // any other verdict is "bad"
+// The tone and title of each verdict. The title names the cluster, which can be healthy while a queue is stalled.
+const VERDICTS = { Healthy: ["good", "Cluster healthy"], Degraded: ["warn", "Degraded"] };
 
 function summaryOf(status, replicas) {
   const parts = [`${status.reachable} of ${plural(replicas.length, "replica")} reachable`];
@@ -94,7 +95,7 @@ function recordEvents({ status, replicas }, [tone, title]) {
     markLeaderChange();
   }
   leader = status.leader ?? leader;
-  if (previous?.title !== title) addEvent(tone, `${previous ? "Status changed to" : "Page opened with status"} ${title}`);
+  if (previous?.title !== title) addEvent(tone, `${previous ? "Status changed" : "Page opened"}: ${title}`);
 }
 
 /** Return a warning if the objects on the page may be out of date. */
@@ -106,7 +107,7 @@ function stalenessOf({ refusal, age_s: ageS }) {
 
 export function showOverview(seen) {
   const { status, replicas } = seen;
-  const verdict = [TONES[seen.verdict] ?? "bad", seen.verdict];
+  const verdict = VERDICTS[seen.verdict] ?? ["bad", seen.verdict];
   document.body.classList.toggle("denied", seen.verdict === "Access denied"); // hides everything but the verdict
   showVerdict(verdict, summaryOf(status, replicas), seen.problems);
   show(find("#staleness"), stalenessOf(seen), (text) => text && make("p", { class: "notice warn" }, written(text)));

@@ -78,7 +78,7 @@ const stallText = (row) =>
     ? `Its workers hold ${plural(row.in_flight, "item")}, and have finished none for ${duration(row.status.unfinished_s)}.`
     : "Its workers' claims timed out or were taken back, and they have taken nothing since. Restart them.";
 const stallNotice = (row) =>
-  make("p", { class: "notice bad" }, make("strong", {}, "Queue ", written(row.name), " is stalled. "), stallText(row), " ", nameButton(row, "Show the jobs"));
+  make("p", { class: "notice bad" }, make("strong", {}, "Queue ", written(row.name), " is stalled. "), stallText(row), " ", nameButton(row, "Show the items"));
 
 function showQueues({ rows, count: total, is_whole: isWhole }) {
   if (isShown("overview")) {
@@ -138,7 +138,7 @@ function item({ task, value, notes, failure: last }, place, buttons, below) {
       ? [
           make("div", { class: "title" }, make("strong", { class: "written" }, task.name), make("code", { class: "quiet written" }, task.id)),
           make("code", { class: "written" }, task.arguments),
-          make("details", { "data-id": task.id }, make("summary", { "data-focus": task.id }, "Message"), body),
+          make("details", { "data-id": task.id }, make("summary", { "data-focus": task.id }, "Raw item"), body),
         ]
       : body,
     last && lastFailure(last, `failure ${place}`),
@@ -226,7 +226,7 @@ const pause = (queue) =>
       id: queue.key,
       isEnabled: queue.may_write,
       title: `Pause ${queue.name}?`,
-      question: "Consumers receive no items until you resume the queue. Puts and running jobs continue.",
+      question: "Consumers receive no items until you resume the queue. Puts and items in flight are not affected.",
     },
     async () => ((await post("pause", { key: queue.key })).is_changed ? "Queue paused" : "The queue was already paused"),
   );
@@ -293,6 +293,7 @@ function takeBack(queue, row) {
     {
       label: "Take back",
       id: row.fence,
+      kind: queue.status.is_stalled ? "primary" : null,
       isEnabled: queue.may_write,
       title: "Take back this item?",
       question: `${excerpt(row)}\n\n${fate} ${warning}`,
@@ -325,7 +326,7 @@ const requeue = (dead, queue) =>
     {
       label: "Requeue",
       id: dead.key,
-      kind: "primary",
+      kind: queue.status?.is_stalled ? null : "primary",
       isEnabled: dead.may_write && queue.may_write && dead.length,
       title: `Requeue ${dead.name}?`,
       question: `This moves ${plural(dead.length, "dead letter")} to the end of ${queue.name}. If other queues share this dead-letter queue, their items move too.`,
@@ -406,7 +407,7 @@ export function showQueue(row) {
   show(find(".items-title", details), [row.key, row.length, row.may_write], () => heading("Waiting items, in delivery order", row.may_write, purge(row)));
   find(".dead-letters", details).hidden = !dead;
   if (!dead) return;
-  show(find(".dead-title", details), [row.key, dead, row.may_write], () =>
+  show(find(".dead-title", details), [row.key, dead, row.may_write, row.status?.is_stalled], () =>
     heading(["Dead letters in ", nameButton(dead)], dead.may_write && row.may_write, [requeue(dead, row), purge(dead)]),
   );
 }

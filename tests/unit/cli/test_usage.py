@@ -19,7 +19,7 @@ from raftcoord.cli.tables import table_console
 from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.health import find_problems, verdict_of
 from raftcoord.console.overview import Overview
-from raftcoord.console.usage import load_cells, usage_tables
+from raftcoord.console.usage import fetch_full_prefixes, load_cells, usage_tables
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.quota import PrefixUsage
 from raftcoord.protocol.usage import Usage, UsageReport
@@ -124,6 +124,24 @@ async def test_quota_metric_and_status_follow_prefix_usage(tmp_path: Path) -> No
             problems = find_problems(summary, DEFAULT_FORMATTER)
             assert any("1 prefix is over its quota" in each.text for each in problems) == (state == "full")
             assert verdict_of(summary, problems) == "Healthy"
+
+
+async def test_quota_warning_names_only_prefixes_that_the_token_may_see(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        admin, tokens = await run_applications(server)
+
+        async def warning(viewer: Admin) -> str:
+            full = await asyncio.to_thread(fetch_full_prefixes, viewer)
+            problems = find_problems(summarize({"h:1": server.status()}), DEFAULT_FORMATTER, (), full)
+            return next(each.text for each in problems if "quota" in each.text)
+
+        billing = Admin(admin.addresses, token=tokens["billing"])
+        await asyncio.to_thread(admin.set_quota, "crawler/", 1)
+        assert (await warning(admin)).endswith("rejected there: 'crawler/'")
+        assert (await warning(billing)).endswith("rejected there")
+        await asyncio.to_thread(admin.set_quota, "billing/", 1)
+        assert (await warning(admin)).endswith("rejected there: 'crawler/', 'billing/'")
+        assert (await warning(billing)).endswith("rejected there: 'billing/' and 1 more")
 
 
 REPORT = UsageReport(
