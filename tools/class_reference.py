@@ -40,7 +40,7 @@ def asyncio_classes() -> str:
         forms = [
             _form(member, value)
             for member, value in _members(kind)
-            if hasattr(getattr(raftcoord, name), member) or member == "guard"
+            if hasattr(getattr(raftcoord, name), member) or member.startswith("guard")
         ]
         parts.append(f"## {name}\n\n" + "\n".join(f"- `{form}`" for form in forms))
     return "\n\n".join(parts)

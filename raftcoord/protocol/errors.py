@@ -167,7 +167,8 @@ class SessionLost(Indeterminate):
     """The session has ended and its locks are released. Calls in flight may have taken effect.
 
     Cause: For longer than `session_ttl`, the process was paused, was partitioned from the cluster, or had its
-    event loop blocked. The message says which.
+    event loop blocked, or the cluster had no leader. Closing the client, `raftcoord end-session` and revoking
+    a token's permission also end a session.
 
     Cure: Reacquire the locks, and check whether the interrupted calls took effect. If this happens often,
     increase `session_ttl`.
@@ -176,14 +177,16 @@ class SessionLost(Indeterminate):
 
 @public("raftcoord")
 class LockLost(Indeterminate):
-    """The session that held this lock has ended, so another client may hold it now.
+    """A lock, lease or claim was lost, so another client may hold it now.
 
-    Cause: The same as for `SessionLost`: a pause or a network partition outlasted `session_ttl`.
+    Cause: Its session ended, as for `SessionLost`. A claim is also lost when its queue's `time_limit` passes,
+    or when it is taken back. A write under a fenced semaphore also raises this if the semaphore was closed.
 
     Cure: Stop the work that the lock protects, then reacquire it. Send the fencing token (`fence`) with every
     write, so that the protected resource can reject a stale holder. For data in raftcoord, create the lock
     with `fenced=True`. The error's `applied` attribute is "no" if the failed write had no effect, and
     otherwise "unknown". The block's earlier writes are not rolled back, so retry only an idempotent block.
+    In a worker loop, catch the error and continue, and call `Claim.extend` during long jobs.
     """
 
     applied: Literal["no", "unknown"] = "unknown"

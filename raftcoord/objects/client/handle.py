@@ -129,8 +129,8 @@ class Client(base.AsyncClientBase):
         Raises:
             CallTimeout: a queue is full, or the call timed out. Nothing was changed.
             Conflict: a `transaction.require` condition was not met. Nothing was changed.
-            LockLost: the session that held one of the transaction's locks or claims ended. Nothing was
-                changed.
+            LockLost: one of the transaction's locks or claims was lost. If the session ended while the commit
+                was in flight, the transaction may have taken effect first; otherwise nothing was changed.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """

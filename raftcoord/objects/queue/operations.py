@@ -463,7 +463,8 @@ class Unfinished(ReadOperation[int], tag=40):
 class Place(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """Where a waiting item is. This is its id, and as the last item of a page of `Items`, the cursor.
 
-    No other item ever has the same place. A delayed item gets another place when it becomes ready.
+    A place is reused only if its item was lost, as in a restore from an older backup. A delayed item gets
+    another place when it becomes ready.
 
     Attributes:
         birth: the queue's incarnation number.

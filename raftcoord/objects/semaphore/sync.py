@@ -109,8 +109,7 @@ class Semaphore(SyncAcquirableHandle):
         """Release the lease that this thread acquired most recently.
 
         Returns:
-            True, or False if the call timed out. The client then keeps retrying in the background, so do not
-            release the same lease again.
+            True, or False if the call timed out. The client keeps retrying; do not release the lease again.
 
         Raises:
             NotHolder: this thread holds no lease through this handle (a RuntimeError).

@@ -412,12 +412,13 @@ class Queue(TypedHandle[T]):
         `Claim.deliveries`, `Claim.last_failure` and `deliveries_max`.
 
         Without a block, end the claim with `ack` or `nack`. In asyncio, `await queue.claim()` acquires it.
+        The errors below are raised when the claim is acquired.
 
         Args:
             timeout: None waits indefinitely, 0 does not wait.
             on_lost: called without arguments if the claim is lost; it must not block.
 
-        Raises, when the claim is acquired:
+        Raises:
             CallTimeout: the queue stayed empty or paused.
             QueueClosed: the queue was closed while the call was waiting.
         """
@@ -439,7 +440,7 @@ class Queue(TypedHandle[T]):
         whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
 
         Args:
-            count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
+            count: 1 to 1,000; more raises `ValueError`. The batch also ends once it exceeds 4 MiB.
             timeout: None waits indefinitely, 0 does not wait.
             on_lost: called without arguments for each claim that is lost; it must not block.
 
@@ -461,9 +462,9 @@ class Queue(TypedHandle[T]):
         """Claim items one at a time, as a worker loop.
 
         Process each item inside `async with claim:`. If the block raises, the item is requeued, and the
-        exception ends the loop unless you catch it. The block also raises `LockLost` if the client's session
-        has ended; the loop can continue afterwards. The loop ends when the queue is closed, unless the client
-        has no session at that moment.
+        exception ends the loop unless you catch it. The block also raises `LockLost` if the claim timed out,
+        was taken back, or ended with the client's session; the loop can continue afterwards. The loop ends
+        after `stop_claims`. It also ends when the queue is closed, unless the client has no session then.
 
         Args:
             timeout: end the loop if no item arrives for this long. None waits indefinitely; 0 takes only the

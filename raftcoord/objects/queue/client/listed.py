@@ -22,7 +22,8 @@ class QueueItem(Generic[T]):
 
     Attributes:
         id: identifies the item for `Queue.cancel` and `Queue.reschedule`. A delayed item gets another id when
-            it becomes available. None if the cluster version is too old, and after pickling.
+            it becomes available. None if the cluster version is too old, and after pickling. After a restore
+            or a disaster recovery, an earlier id can identify a different item.
         priority: 0 to 9.
         headers: the `headers` passed to `put`; an empty dict if there were none.
         key: the deduplication `key` passed to `put`, or None.
