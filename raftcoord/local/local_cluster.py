@@ -24,7 +24,7 @@ from typing import Any, Final, Self, TypeVar
 
 from raftcoord.admin.admin import Admin
 from raftcoord.admin.clusters import find_leader
-from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
+from raftcoord.admin.observer import ObserveError, ReplicaConnection, RequestRefused, fetch_status
 from raftcoord.client import forking
 from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
 from raftcoord.local.errors import LocalClusterError as LocalClusterError  # stored errors use this path
@@ -111,6 +111,7 @@ class LocalCluster:
                 # Unlike a new cluster, a stored cluster may have authentication disabled (invariant 4).
                 with LocalCluster(replicas, data_dir, **options) as on_loopback:
                     on_loopback._require_token()
+                    on_loopback._take_snapshots()
             self._start(port, port_preferred, options)
             self.wait_ready()
             if host is not None:
@@ -335,6 +336,21 @@ class LocalCluster:
             raise LocalClusterError(
                 f"cannot turn authentication on, which `host` requires: {error}"
             ) from error
+
+    def _take_snapshots(self) -> None:
+        """Make every replica's snapshot include all acknowledged writes.
+
+        Until it has a leader, a restarted replica uses its snapshot's authentication mode (invariant 4).
+        """
+        applied = max(self.status(index, READY_WAIT_S)["applied_index"] for index in range(self._count))
+        credential = Credential(SECRET_PRINCIPAL, self._secret.encode())
+
+        def take_snapshot(address: str) -> bool:
+            with ReplicaConnection(address, READY_WAIT_S, credential) as connection:
+                return bool(connection.ask("snapshot", timeout_s=READY_WAIT_S) >= applied)
+
+        failure = "the replicas did not write the snapshots that `host` requires"
+        self._poll(lambda: all(map(take_snapshot, self.addresses)) or None, READY_WAIT_S, failure)
 
     def _reserve(self, preferred: list[int], others: list[int], host: str = LOOPBACK) -> list[ReservedPort]:
         """Reserve the `preferred` ports, or `others` if any preferred port is in use."""

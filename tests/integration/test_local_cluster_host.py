@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import Admin, AuthenticationFailed, Client, LocalCluster, Variable
+from raftcoord.admin.observer import ReplicaConnection, RequestRefused, fetch_status
 from tests.integration.processes import started
 
 pytestmark = pytest.mark.slow
@@ -35,6 +36,21 @@ def test_stored_cluster_gets_token_and_keeps_it_until_it_is_removed(tmp_path):
     with LocalCluster(1, tmp_path, host=HOST) as cluster:
         assert cluster.token != token
         assert count_visit(cluster.address, cluster.token) == 3
+
+
+def test_formerly_open_replicas_require_token_before_they_have_a_leader(tmp_path):
+    with LocalCluster(2, tmp_path) as cluster:
+        Admin(cluster.address, secret=cluster.secret).access("observe")
+        for address in cluster.addresses:
+            with ReplicaConnection(address, 10) as connection:
+                connection.ask("snapshot", timeout_s=10)
+    with LocalCluster(2, tmp_path, host=HOST) as cluster:
+        for index, address in enumerate(cluster.addresses):
+            cluster.kill(0)
+            cluster.kill(1)
+            cluster.restart(index)  # without a quorum, it stays in the state that it starts with
+            with pytest.raises(RequestRefused, match="a token is required"):
+                fetch_status(address, 10)
 
 
 def test_up_with_host_prints_token():
