@@ -113,15 +113,7 @@ class QueueGroup(Handle, Generic[T]):
         prefetch: int | None = None,
     ) -> AsyncIterator[Claim[T]]:
         """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
-        loop = ClaimLoop[T](
-            self,
-            self._sources,
-            self._stop,
-            timeout,
-            on_lost=on_lost,
-            ack_with_next=ack_with_next,
-            prefetch=prefetch,
-        )
+        loop = ClaimLoop[T](self, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch)
         async with contextlib.aclosing(loop):
             while (claim := await loop.next()) is not None:
                 yield claim

@@ -481,15 +481,7 @@ class Queue(TypedHandle[T]):
         Raises:
             CallTimeout: no replica responded within the timeout.
         """
-        loop = ClaimLoop[T](
-            self,
-            self._sources,
-            self._stop,
-            timeout,
-            on_lost=on_lost,
-            ack_with_next=ack_with_next,
-            prefetch=prefetch,
-        )
+        loop = ClaimLoop[T](self, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch)
         async with contextlib.aclosing(loop):
             while (claim := await loop.next()) is not None:
                 yield claim

@@ -101,15 +101,8 @@ class SyncClaiming(SyncHandle):
         def wrap(claim: Claim[Any] | None) -> _C | None:
             return None if claim is None else sync_class(self._client, claim)
 
-        aio = self._aio
         loop = ClaimLoop[Any](
-            aio,
-            aio._sources,
-            aio._stop,
-            timeout,
-            on_lost=on_lost,
-            ack_with_next=ack_with_next,
-            prefetch=prefetch,
+            self._aio, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch
         )
         with contextlib.closing(loop):
             while (claim := self._client.run(loop.next(), wrap)) is not None:

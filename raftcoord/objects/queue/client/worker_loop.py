@@ -13,9 +13,11 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic
+from typing import Any, Generic, Protocol
 
-from raftcoord.client.handle import Handle, checked_count
+from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.deadline import Deadline
+from raftcoord.client.handle import checked_count
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.interface import SessionAccess
 from raftcoord.client.timeouts import Timeout
@@ -64,21 +66,33 @@ class StopSwitch:
             self._waiting.discard(task)
 
 
+class ClaimingHandle(Protocol):
+    """What a loop needs from its `Queue` or `QueueGroup`."""
+
+    _stop: StopSwitch
+
+    @property
+    def _sources(self) -> Sequence[Source]: ...
+
+    @property
+    def client(self) -> AsyncClientBase: ...
+
+    def _deadline(self, timeout: Timeout) -> Deadline: ...
+
+
 class ClaimLoop(Generic[T]):
     """One call of `claims`. Use it on the event loop, unless noted otherwise."""
 
     def __init__(
         self,
-        handle: Handle,
-        sources: Sequence[Source],
-        stop: StopSwitch,
+        handle: ClaimingHandle,
         timeout: Timeout,
         *,
         on_lost: Callable[[], object] | None,
         ack_with_next: bool,
         prefetch: int | None,
     ) -> None:
-        self._handle, self._sources, self._stop = handle, sources, stop
+        self._handle, self._sources, self._stop = handle, handle._sources, handle._stop
         self._timeout, self._on_lost = timeout, on_lost
         self._count = 1 if prefetch is None else checked_count(prefetch, CLAIMED_MAX, "prefetch")
         self._defers_acks = ack_with_next or prefetch is not None
