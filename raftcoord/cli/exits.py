@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 import click
 
 from raftcoord.cli.output import echo, is_closed_input_error, redirect_to_devnull
+from raftcoord.client.timeouts import UnconfirmedTimeout
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.local.errors import LocalClusterError
 from raftcoord.protocol.errors import (
@@ -58,6 +59,7 @@ class CommandError(Exception):
 _CODE_BY_ERROR: tuple[tuple[type[BaseException], Exit], ...] = (
     # The first match wins, so subclasses come first.
     (click.ClickException, Exit.USAGE),
+    (UnconfirmedTimeout, Exit.NO),  # the same at every cluster version
     (NotConnected, Exit.UNREACHABLE),
     (LockLost, Exit.LOCK_LOST),
     (RaftcoordError, Exit.NO),

@@ -15,7 +15,8 @@ import asyncio
 import concurrent.futures
 import contextlib
 import functools
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
 from raftcoord.client import fencing, forking, green
@@ -42,7 +43,7 @@ from raftcoord.protocol.errors import (
     SessionLost,
     TooManyClients,
 )
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.sessions import NONCE_BYTES
 from raftcoord.protocol.versions import STANDBY_SINCE
 from raftcoord.runtime import Runtime, busy_parts
@@ -132,6 +133,7 @@ class Core:
             self.timeout_reason,
             self._end_if_expired,
             lambda: bool(self._on_lost),
+            lambda: self.cluster_version or 0,
         )
         self.follower_reads = FollowerReads(
             self._replicas, self._resolver, token, runtime, lambda: self._leader_name
@@ -245,12 +247,13 @@ class Core:
         self.is_closing = True
         self._wake_attach_waiters(ClientClosed("the client was closed"))
         deadline = self.loop.time() + CLOSE_TIMEOUT_S
+        on_close, is_confirmed = self._on_close, False  # the end of the session replaces `_on_close`
         try:
             if not self.session.id:  # a hello in flight may open a session that would outlive the client
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await self._discovery.no_hello_in_flight.wait()
-            await self.dispatcher.close(deadline - self.loop.time(), self._final_releases)
+            is_confirmed = await self.dispatcher.close(deadline - self.loop.time(), self._final_releases)
         finally:
             self._end_session("the client was closed", SessionLost("the client was closed"))
             tasks = [
@@ -266,6 +269,8 @@ class Core:
                 tasks.append(self._connection_task)
             if self.dispatcher.connection is not None:
                 self.dispatcher.connection.finish()
+            if not is_confirmed:
+                log_unconfirmed(make() for make in on_close.values())
         # Not in `finally`: a coroutine that is discarded with its loop must not await again.
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -567,3 +572,14 @@ class Core:
             logger.info("client_state from=%s to=%s session=%d", self.state.value, shown, self.session.id)
             self.state = state
             self._on_state(state)
+
+
+def log_unconfirmed(releases: Iterable[Operation[Any] | None]) -> None:
+    """Warn of the final releases of a closed client, which no caller awaits."""
+    if counts := Counter(name_of(type(release)) for release in releases if release is not None):
+        logger.warning(
+            "close_unconfirmed operations=%s text=%r",
+            ",".join(f"{name}:{count}" for name, count in counts.items()),
+            "the client closed before a leader confirmed these operations, so finished items may be "
+            "redelivered, and unstarted items may count a delivery",
+        )

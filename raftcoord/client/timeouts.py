@@ -13,6 +13,7 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, TypeAlias
 
+from raftcoord.protocol.errors import NoAnswer
 from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.runtime.units import SECONDS_BY_UNIT, split_quantity
 
@@ -24,6 +25,10 @@ _TIMEOUT_HINT: Final = (
 # How long past its deadline a wait may take to learn its outcome. During a failover, the grace period counts
 # from the disconnect.
 CANCEL_GRACE_S: Final = 1.0
+
+
+class UnconfirmedTimeout(NoAnswer):
+    """A leader registered the wait, but no leader confirmed that its object was not ready."""
 
 
 def parse_timeout(timeout: Timeout) -> float | None:

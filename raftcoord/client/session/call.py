@@ -17,8 +17,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
+from raftcoord.client.timeouts import UnconfirmedTimeout
 from raftcoord.protocol.errors import CallTimeout, NoAnswer, NotConnected, OutcomeUnknown, RaftcoordError
 from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.versions import SERVING_BUDGET_SINCE
 
 
 class Unconfirmed(NamedTuple):
@@ -145,7 +147,9 @@ class Call(Struct, eq=False):
             return self.is_overdue and self.is_awaited and self.registered is not Registered.YES
         return self.state is SENT
 
-    def timeout_error(self, reason: Callable[..., str], unsent_error: type[NotConnected]) -> RaftcoordError:
+    def timeout_error(
+        self, reason: Callable[..., str], unsent_error: type[NotConnected], cluster_version: int
+    ) -> RaftcoordError:
         """Return the exception for a call that timed out without a response.
 
         Args:
@@ -163,6 +167,9 @@ class Call(Struct, eq=False):
         if self.may_be_deferred:
             return NoAnswer(f"{operation} was not answered in time: the leader is busy with earlier calls")
         if self.registered is Registered.YES:
+            # `WAITING` does not tell a deferred wait from an empty queue. Only the CANCEL's response does.
+            if self.operation.is_deferrable and cluster_version >= SERVING_BUDGET_SINCE:
+                return UnconfirmedTimeout(f"{operation} was not answered in time: {reason(was_sent=True)}")
             return CallTimeout(
                 f"{operation} was not answered in time: the leader last reported that the call must wait"
             )

@@ -96,6 +96,7 @@ class Dispatcher:
             `was_sent`.
         end_if_expired: replaces the session if it has expired by the clock.
         has_holds: returns whether the session holds a lock, lease or claim.
+        cluster_version: returns the cluster version, or 0 until a replica has reported it.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class Dispatcher:
         timeout_reason: Callable[..., str],
         end_if_expired: Callable[[], None],
         has_holds: Callable[[], bool] = lambda: False,
+        cluster_version: Callable[[], int] = lambda: 0,
     ) -> None:
         self.send_queue = SendQueue(session, runtime, connect, self._fail)
         self._timeout_s = timeout_s
@@ -114,6 +116,7 @@ class Dispatcher:
         self._timeout_reason = timeout_reason
         self._end_if_expired = end_if_expired
         self._has_holds = has_holds
+        self._cluster_version = cluster_version
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._is_ending = False  # `CloseSession` was sent
@@ -204,7 +207,7 @@ class Dispatcher:
                 attempt, timeout_s = without_waiting(operation), deadline + CANCEL_GRACE_S - self._loop.time()
                 if timeout_s <= 0 or not operation.waits:
                     call.registered = Registered.NO  # that registration has ended
-                    raise call.timeout_error(self._timeout_reason, NoAnswer)
+                    raise call.timeout_error(self._timeout_reason, NoAnswer, self._cluster_version())
 
     async def request_noting_resend(self, operation: Operation[Any]) -> tuple[int, Any, bool]:
         """Like `request` with the default timeout, for a write that neither waits nor grants.
@@ -560,7 +563,9 @@ class Dispatcher:
         if call.future.done():
             return
         error = call.timeout_error(
-            self._timeout_reason, NoAnswer if self._had_session else self.connect_error
+            self._timeout_reason,
+            NoAnswer if self._had_session else self.connect_error,
+            self._cluster_version(),
         )
         call.future.set_exception(error)
         self._abandon(call)
@@ -621,9 +626,9 @@ class Dispatcher:
                 self._abandon(call)
                 self._fail(call, error)
 
-    async def close(self, timeout_s: float, final_releases: Callable[[], list[Operation[Any]]]) -> None:
+    async def close(self, timeout_s: float, final_releases: Callable[[], list[Operation[Any]]]) -> bool:
         """Reject new calls, drain the calls in flight, confirm loans, and end the session, within
-        `timeout_s`.
+        `timeout_s`. Return whether the leader confirmed the end of the session.
 
         Args:
             final_releases: returns the operations to send just before the session ends.
@@ -632,9 +637,9 @@ class Dispatcher:
         self.fail_unsent(ClientClosed("the client was closed before the call was sent"))
         try:
             async with asyncio.timeout(timeout_s):
-                await self._end_session(final_releases)
+                return await self._end_session(final_releases)
         except (TimeoutError, RaftcoordError):
-            pass  # if the request did not get through, the session expires after its TTL
+            return False  # if the request did not get through, the session expires after its TTL
         finally:
             if self.session.id and self.connection is not None and not self._is_ending:
                 # A call in flight has used up the time. End the session anyway, to release its locks.
@@ -643,7 +648,7 @@ class Dispatcher:
             for handle in filter(None, (self._sweep_timer, self._confirm_handle)):
                 handle.cancel()
 
-    async def _end_session(self, final_releases: Callable[[], list[Operation[Any]]]) -> None:
+    async def _end_session(self, final_releases: Callable[[], list[Operation[Any]]]) -> bool:
         """Confirm accepted items, which would otherwise be requeued, and then end the session."""
         while self.session.id and not self._state.can_end():
             # Older calls may hold the floor below the sequence numbers to confirm.
@@ -664,4 +669,6 @@ class Dispatcher:
             last.future = self._loop.create_future()
             for call in waits:
                 self._fail(call, SessionLost("the client was closed"))
-            await last.future
+            code, _ = await last.future
+            return code == _OK
+        return False

@@ -19,7 +19,7 @@ from msgspec.structs import force_setattr, replace
 from raftcoord.client import fencing
 from raftcoord.client.call_owner import Owner
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.core import CLOSE_TIMEOUT_S, Core
+from raftcoord.client.core import CLOSE_TIMEOUT_S, Core, log_unconfirmed
 from raftcoord.client.holdings import Hold
 from raftcoord.client.session.state import ClientSession
 from raftcoord.objects.lock import operations as lock
@@ -48,15 +48,23 @@ async def release_all_except(client: AsyncClientBase, is_running: Callable[[Owne
     known += [variable._key for reference in registrations.copy() if (variable := reference()) is not None]
 
     core.dispatcher.fail_waits(ClientClosed(_REASON))  # they could be granted what is released
-    releases = _give_up(core, [hold for hold in holds if hold.owner not in running])
+    ended = [hold for hold in holds if hold.owner not in running]
+    unconfirmed = {hold: core.final_release(hold) for hold in ended}
+    session, releases = core.session, _give_up(core, ended)
+
+    async def release(hold: Hold, operation: Operation[Any]) -> None:
+        await core.request(operation, None, session)
+        del unconfirmed[hold]
+
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await asyncio.gather(
-                *(core.request(release, None, core.session) for release in releases),
+                *map(release, ended, releases),
                 *map(variables.delete, known),
                 variables.delete_all(client.namespace),
                 return_exceptions=True,
             )
+    log_unconfirmed(unconfirmed.values())
 
 
 def _give_up(core: Core, holds: list[Hold]) -> list[Operation[Any]]:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord import BarrierBroken, CallTimeout, NoAnswer, NotConnected, aio
+from raftcoord.cli.exits import Exit, report_error
 from raftcoord.client.deadline import Deadline
 from raftcoord.objects.barrier.operations import Arrive, Leave
 from raftcoord.objects.lock.operations import Acquire
@@ -215,6 +216,32 @@ async def test_block_tells_held_from_no_answer(client: aio.Client, peer: Peer, n
             await BLOCKS[name](client)(0.1).__aenter__()
         assert caught.type is expected
         assert took() < 1.15
+
+
+WAITS = {
+    "Queue.get": lambda client: aio.Queue("n", client=client).get(0.1),
+    "Queue.claim": lambda client: aio.Queue("n", client=client).claim(0.1),
+    "Queue.claims": lambda client: anext(aio.Queue("n", client=client).claims(0.1)),
+    "QueueGroup.claim_many": lambda client: aio.QueueGroup(["n", "m"], client).claim_many(2, 0.1),
+    "Variable.get": lambda client: aio.Variable("n", client).get(0.1),
+} | {name: lambda client, block=block: block(client)(0.1).__aenter__() for name, block in BLOCKS.items()}
+
+
+@pytest.mark.parametrize("name", WAITS)
+@pytest.mark.parametrize("version", [6, 7])
+@unconnected(answers=lambda request: [] if isinstance(request.operation, Cancel) else waiting(request))
+async def test_wait_that_may_be_deferred_gets_no_answer_from_silent_leader(
+    client: aio.Client, peer: Peer, name: str, version: int
+) -> None:
+    peer.hello = lambda number, options: welcome(version=version)
+    with pytest.raises(CallTimeout) as caught:
+        await WAITS[name](client)
+    may_be_deferred = version == 7 and name not in ("Variable.get", "Semaphore.hold")
+    assert isinstance(caught.value, NoAnswer) == may_be_deferred
+    if name == "Queue.get":
+        assert report_error(caught.value) is Exit.NO
+    assert not await aio.Lock("n", client).acquire(timeout=0.1)
+    assert not await aio.RateLimit("n", 1, client=client).acquire(timeout=0.1)
 
 
 @connected()
