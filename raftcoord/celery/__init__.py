@@ -12,6 +12,7 @@ the application must import this package to register the broker.
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 try:
@@ -19,8 +20,6 @@ try:
     from celery.app import utils as app_utils
     from celery.app.control import Control
     from celery.backends.rpc import RPCBackend
-    from celery.result import ResultSet
-    from kombu import Producer
     from kombu.transport import TRANSPORT_ALIASES
     from kombu.utils import url as kombu_url
 except ImportError as error:
@@ -28,69 +27,39 @@ except ImportError as error:
 
 from raftcoord.brokers.clients import SCHEME, redact_url
 from raftcoord.celery.control import reply_queue_ttl_ms
+from raftcoord.celery.outages import broker_configs, outlast_for_state
 from raftcoord.celery.patching import wrap
 from raftcoord.celery.publishing import pipeline, retry_unfenced
 from raftcoord.celery.quota import mark_main_loop
 from raftcoord.celery.revoking import broadcast
 from raftcoord.celery.routing import TEMPORARY_MS
 from raftcoord.celery.time_limits import adopt_clock
-from raftcoord.celery.waiting import throw_if_any_failed
 
 __all__ = ["pipeline"]
 
 TRANSPORT_ALIASES["raftcoord"] = "raftcoord.celery.transport:Transport"
 
-_apply_group = group.apply_async
-_store_reply = RPCBackend.store_result
-_maybe_throw = ResultSet.maybe_throw
-_maybe_declare = Producer.maybe_declare
-_sanitize_url = kombu_url.sanitize_url
 
-
-@functools.wraps(_apply_group)
-def _apply_group_in_pipeline(*args: Any, **kwargs: Any) -> Any:
+def _apply_in_pipeline(apply: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Pipeline a group's tasks. Celery publishes them one at a time and offers no hook for batching."""
     with pipeline():  # has no effect on other brokers
-        return _apply_group(*args, **kwargs)
+        return apply(*args, **kwargs)
 
 
-@functools.wraps(_store_reply)
-def _store_expiring_reply(backend: Any, *args: Any, **kwargs: Any) -> Any:
+def _store_reply(store: Callable[..., Any], backend: Any, *args: Any, **kwargs: Any) -> Any:
     """Give the reply queue an idle TTL. The worker does not declare it, and a late reply recreates it."""
+    call = functools.partial(store, backend, *args, **kwargs)
     token = reply_queue_ttl_ms.set(round(backend.expires * 1000) if backend.expires else TEMPORARY_MS)
     try:
-        return _store_reply(backend, *args, **kwargs)
+        return outlast_for_state(call) if broker_configs(backend.app) else call()
     finally:
         reply_queue_ttl_ms.reset(token)
 
 
-@functools.wraps(_maybe_throw)
-def _maybe_throw_in_one_read(results: Any, callback: Any = None, propagate: bool = True) -> None:
-    """Check a group for failures. While it waits for a chord, Celery would read each member in turn."""
-    if callback is not None or not throw_if_any_failed(results, propagate=propagate):
-        _maybe_throw(results, callback, propagate)
-
-
-@functools.wraps(_maybe_declare)
-def _declare_unless_cached(producer: Any, entity: Any, *args: Any, **kwargs: Any) -> Any:
-    """Check kombu's cache of declarations first.
-
-    For every message, kombu copies the queue and its exchange before it checks. That is a fifth of `delay`.
-    """
-    transport: Any = entity and getattr(producer.channel, "connection", None)  # None without an open channel
-    if (
-        getattr(transport, "driver_type", None) == "raftcoord"
-        and entity.can_cache_declaration
-        and hash(entity) in transport.client.declared_entities
-    ):
-        return False
-    return _maybe_declare(producer, entity, *args, **kwargs)
-
-
-def _sanitize_any_url(url: Any, mask: str = "**") -> Any:
+def _sanitize_url(sanitize: Callable[..., Any], url: Any, mask: str = "**") -> Any:
     """Mask a URL's credentials. kombu's parser fails on several hosts, and shows `TOKEN@host`."""
     is_ours = isinstance(url, str) and url.startswith(SCHEME)
-    return redact_url(url, mask) if is_ours else _sanitize_url(url, mask)
+    return redact_url(url, mask) if is_ours else sanitize(url, mask)
 
 
 def _prepare_worker(sender: Any, **_: Any) -> None:
@@ -109,11 +78,11 @@ def _prepare_pool_process(sender: str | None, **_: Any) -> None:
     adopt_clock()
 
 
-group.apply_async = _apply_group_in_pipeline
-RPCBackend.store_result = _store_expiring_reply
-ResultSet.maybe_throw = _maybe_throw_in_one_read
-Producer.maybe_declare = _declare_unless_cached
-kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
+# These calls can start before any app has loaded its transport, so they cannot be wrapped on demand.
+wrap(group, "apply_async", _apply_in_pipeline)
+wrap(RPCBackend, "store_result", _store_reply)
+wrap(kombu_url, "sanitize_url", _sanitize_url)
+app_utils.sanitize_url = kombu_url.sanitize_url  # Celery 5.7 imports it by name
 wrap(Task, "retry", retry_unfenced)
 wrap(Control, "broadcast", broadcast)
 signals.worker_init.connect(_prepare_worker)

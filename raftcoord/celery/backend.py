@@ -21,7 +21,7 @@ from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import BackendGetMetaError, BackendStoreError
-from celery.result import result_from_tuple
+from celery.result import ResultSet, result_from_tuple
 from celery.utils.log import get_logger
 from kombu.exceptions import KombuError
 from kombu.utils.encoding import bytes_to_str
@@ -30,10 +30,12 @@ from kombu.utils.functional import retry_over_time
 from raftcoord import UNSET, Client, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import chunks, quota
+from raftcoord.celery.background import is_revoking, mark_task
 from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
 from raftcoord.celery.outages import outlast_for_state
+from raftcoord.celery.patching import wrap
 from raftcoord.celery.settings import backend_settings
-from raftcoord.celery.waiting import ResultConsumer, StoredResult
+from raftcoord.celery.waiting import ResultConsumer, StoredResult, throw_if_any_failed
 from raftcoord.client.timeouts import parse_timeout
 from raftcoord.objects.queue import options_handle  # noqa: F401 - Celery finds old errors in `sys.modules`
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
@@ -89,6 +91,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app=app, url=url or SCHEME, **kwargs)
+        wrap(ResultSet, "maybe_throw", _throw_in_one_read)
         conf = app.conf
         self._config, options = backend_settings(conf, self.url)
         self._read_timeout_s = parse_timeout(options.get("timeout", READ_TIMEOUT_S))
@@ -191,7 +194,19 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         finally:
             _ending_member.reset(token)
 
+    def get_state(self, task_id: str) -> Any:
+        return states.PENDING if is_revoking() else super().get_state(task_id)
+
+    def mark_as_retry(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
+        return mark_task(self, task_id, functools.partial(super().mark_as_retry, task_id, *args, **kwargs))
+
+    def mark_as_revoked(self, task_id: str, *args: Any, **kwargs: Any) -> None:
+        mark_task(self, task_id, functools.partial(super().mark_as_revoked, task_id, *args, **kwargs))
+
     def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
+        mark_task(self, task_id, functools.partial(self._mark_as_failure, task_id, *args, **kwargs))
+
+    def _mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
         # If storing a result fails, Celery stores that failure after it has cleared the current task.
         request: Any = kwargs.get("request")
         is_running = getattr(request, "called_directly", True) is False and not request.is_eager
@@ -320,6 +335,14 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
                 self.with_retries(lambda: Chord(self, request.group).finish(request))
         elif request.group and request.id:
             self.with_retries(lambda: Chord(self, request.group).record_part(request, state, result))
+
+
+def _throw_in_one_read(
+    throw: Callable[..., Any], results: Any, callback: Any = None, propagate: bool = True
+) -> None:
+    """Check a group for failures. While it waits for a chord, Celery would read each member in turn."""
+    if callback is not None or not throw_if_any_failed(results, propagate=propagate):
+        throw(results, callback, propagate)
 
 
 def _member_of(request: Any) -> _EndingMember | None:

@@ -18,7 +18,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftcoord.celery import quota
 from raftcoord.client import forking
@@ -31,6 +31,9 @@ WAIT_S: Final = 0.5
 JOBS_MAX: Final = 10_000
 
 _Done: TypeAlias = concurrent.futures.Future[None]
+
+# Set during a `revoke` command: the backend and id of each task that Celery wants to mark as revoked.
+to_revoke: Final = contextvars.ContextVar[list[tuple[Any, str]] | None]("raftcoord_to_revoke", default=None)
 
 
 class JobQueue:
@@ -108,3 +111,28 @@ def _run_job(job: Callable[[], object]) -> None:
 
 task_states: Final = JobQueue("raftcoord-task-states")
 replies: Final = JobQueue("raftcoord-replies")  # separate, so that remote control works in a full store
+
+
+def run_for_task(app: Any, backend: Any, task_id: str | None, job: Callable[[], object]) -> None:
+    """Run a job that finishes an accepted task."""
+
+    def run() -> None:
+        app.set_current()  # errbacks and signal handlers expect it
+        with quota.finishing_task(backend):
+            job()
+
+    task_states.run(run, task_id)
+
+
+def mark_task(backend: Any, task_id: str, mark: Callable[[], object]) -> Any:
+    """Call one of a backend's `mark_as_…` methods. The main loop leaves the call to a job."""
+    if not quota.is_main_loop():
+        return mark()
+    if (tasks := to_revoke.get()) is not None:
+        return tasks.append((backend, task_id))
+    return run_for_task(backend.app, backend, task_id, mark)
+
+
+def is_revoking() -> bool:
+    """Return whether the main loop is handling `revoke`, whose job reads the tasks' states later."""
+    return to_revoke.get() is not None and quota.is_main_loop()

@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Any, Final
 
-from celery import signals, states
+from celery import signals, states, version_info
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import WorkerLostError
 from celery.worker import control
@@ -24,62 +23,60 @@ from kombu.pidbox import Node
 
 from raftcoord import ValueTooLarge
 from raftcoord.brokers.clients import SCHEME
+from raftcoord.brokers.internals import check_names
 from raftcoord.celery import quota
 from raftcoord.celery.backend import Backend
-from raftcoord.celery.background import replies, task_states
+from raftcoord.celery.background import is_revoking, mark_task, replies, run_for_task, to_revoke
 from raftcoord.celery.outages import outlast_for_state
 from raftcoord.celery.patching import wrap
 from raftcoord.celery.transport import Channel
 
-SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
 _NOT_STARTED: Final = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED})
 _COMMANDS_THAT_READ: Final = ("scheduled", "dump_schedule")
 
-# Set during a `revoke` command: the backend and id of each task that Celery wants to mark as revoked.
-_to_revoke: Final[ContextVar[list[tuple[Any, str]] | None]] = ContextVar("raftcoord_to_revoke", default=None)
 
-
-@functools.cache
-def install() -> None:
-    """Patch this process, once. Apps that use neither our broker nor our backend are not affected."""
-    for backend in (Backend, RPCBackend):
-        for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
-            wrap(backend, name, _mark)
-        wrap(backend, "get_state", _get_state)
-    wrap(RPCBackend, "store_result", _store_reply)
-    wrap(control, "_revoke", _revoke)
-    wrap(Request, "terminate", _terminate)
-    wrap(Request, "on_timeout", _on_timeout)
-    wrap(Request, "on_failure", _on_failure)
+def install_for_broker() -> None:
+    """Patch a worker with our broker."""
+    _wrap_failures()
     wrap(Node, "dispatch", _dispatch)
     wrap(Node, "reply", _reply)
+
+
+def install_for_rpc() -> None:
+    """Patch the `rpc://` backend. An override would miss the application's subclasses and instances."""
+    _wrap_revoke()
+    wrap(RPCBackend, "get_state", _get_state)
+    for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
+        wrap(RPCBackend, name, _mark)
+
+
+def install_for_backend() -> None:
+    """Patch a worker with our backend."""
+    _wrap_failures()
+    _wrap_revoke()
     # Celery stores a chord member's result first, and reports to the chord afterwards. If the process dies in
     # between, two code paths acknowledge the task because its result says SUCCESS.
-    if hasattr(Request, "_success_was_stored"):  # since Celery 5.7
+    if version_info >= (5, 7):
         wrap(Request, "_success_was_stored", _check_lost_task)
     signals.task_received.connect(_check_redelivered_task)
-    signals.worker_shutdown.connect(_wait_for_task_states)
+    check_names(
+        "results may be overwritten, and large results may fail",
+        "celery.backends.base Backend _store_result _save_group _restore_group",
+    )
+
+
+def _wrap_failures() -> None:
+    wrap(Request, "on_timeout", _on_timeout)
+    wrap(Request, "on_failure", _on_failure)
+
+
+def _wrap_revoke() -> None:
+    wrap(control, "_revoke", _revoke)  # `control_command` would miss custom commands that call `revoke`
+    wrap(Request, "terminate", _terminate)
 
 
 def _has_our_broker(app: Any) -> bool:
     return SCHEME in str(app.conf.broker_write_url)  # one URL or a list; the default is `broker_url`
-
-
-def _is_deferred(backend: Any) -> bool:
-    return quota.is_main_loop() and (isinstance(backend, Backend) or _has_our_broker(backend.app))
-
-
-def _run_for_task(app: Any, backend: Any, task_id: str | None, job: Callable[[], object]) -> None:
-    def run() -> None:
-        app.set_current()  # errbacks and signal handlers expect it
-        with quota.finishing_task(backend):
-            job()
-
-    task_states.run(run, task_id)
-
-
-def _wait_for_task_states(**_: Any) -> None:
-    task_states.wait(SHUTDOWN_WAIT_S)
 
 
 # Task states
@@ -87,47 +84,36 @@ def _wait_for_task_states(**_: Any) -> None:
 
 def _mark(mark: Callable[..., Any], backend: Any, task_id: str, *args: Any, **kwargs: Any) -> Any:
     call = functools.partial(mark, backend, task_id, *args, **kwargs)
-    if not _is_deferred(backend):
-        return call()
-    if (to_revoke := _to_revoke.get()) is not None:
-        to_revoke.append((backend, task_id))
-    else:
-        _run_for_task(backend.app, backend, task_id, call)
-    return None
-
-
-def _store_reply(store_result: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    return outlast_for_state(functools.partial(store_result, *args, **kwargs))
+    return mark_task(backend, task_id, call) if _has_our_broker(backend.app) else call()
 
 
 def _get_state(get_state: Callable[..., Any], backend: Any, task_id: str) -> Any:
-    is_revoking = _to_revoke.get() is not None and _is_deferred(backend)
-    return states.PENDING if is_revoking else get_state(backend, task_id)  # `_revoke_if_not_started` reads it
+    return states.PENDING if is_revoking() and _has_our_broker(backend.app) else get_state(backend, task_id)
 
 
 def _revoke(revoke: Callable[..., Any], state: Any, *args: Any, **kwargs: Any) -> Any:
     """Handle a `revoke` command, and store the states of all its tasks in one job."""
 
     def store() -> None:
-        for backend, task_id in to_revoke:
+        for backend, task_id in tasks:
             outlast_for_state(functools.partial(_revoke_if_not_started, backend, task_id))
 
-    to_revoke: list[tuple[Any, str]] = []
-    token = _to_revoke.set(to_revoke)
+    tasks: list[tuple[Any, str]] = []
+    token = to_revoke.set(tasks)
     try:
         return revoke(state, *args, **kwargs)
     finally:
-        _to_revoke.reset(token)
-        if to_revoke:
-            _run_for_task(state.app, state.app.backend, None, store)
+        to_revoke.reset(token)
+        if tasks:
+            run_for_task(state.app, state.app.backend, None, store)
 
 
 def _terminate(terminate: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
-    token = _to_revoke.set(None)  # this runs signal handlers, whose backend calls are not part of the command
+    token = to_revoke.set(None)  # this runs signal handlers, whose backend calls are not part of the command
     try:
         return terminate(request, *args, **kwargs)
     finally:
-        _to_revoke.reset(token)
+        to_revoke.reset(token)
 
 
 def _revoke_if_not_started(backend: Any, task_id: str) -> None:
@@ -146,7 +132,7 @@ def _on_failure(on_failure: Callable[..., Any], request: Any, info: Any, *args: 
     error = getattr(info.exception, "exc", info.exception)  # billiard wraps some exceptions
     is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
     if is_lost and (_has_our_broker(request.app) or isinstance(request.task.backend, Backend)):
-        return _run_for_task(request.app, request.task.backend, request.id, call)
+        return run_for_task(request.app, request.task.backend, request.id, call)
     with quota.as_main_loop():
         return call()
 
@@ -164,7 +150,7 @@ def _check_redelivered_task(request: Any, **_: Any) -> None:
     is_redelivered = (request.delivery_info or {}).get("redelivered")
     may_be_skipped = is_redelivered and request.app.conf.worker_deduplicate_successful_tasks
     if may_be_skipped and isinstance(request.task.backend, Backend) and request.chord:
-        _run_for_task(request.app, request.task.backend, request.id, lambda: _report_success(request))
+        run_for_task(request.app, request.task.backend, request.id, lambda: _report_success(request))
 
 
 def fail_without_running(request: Any, error: Exception) -> None:
@@ -188,7 +174,7 @@ def fail_without_running(request: Any, error: Exception) -> None:
         )
         request.send_event("task-failed", exception=repr(error), traceback=None)
 
-    _run_for_task(request.app, task.backend, request.id, store)
+    run_for_task(request.app, task.backend, request.id, store)
 
 
 def _report_success(request: Any) -> Any:

@@ -76,12 +76,12 @@ def is_needed_by_task(client: Client) -> bool:
         return quota.is_in_task()
     app = backend.app if task is None else task.app
     backends = (getattr(each, "_config", None) for each in (backend, app.backend))  # a task may have its own
-    configs = (*_broker_configs(app), *backends)
+    configs = (*broker_configs(app), *backends)
     return any(isinstance(config, BrokerConfig) and _connects_to(client, config) for config in configs)
 
 
 @functools.lru_cache(_APPS_CACHED_MAX)
-def _broker_configs(app: Any) -> list[BrokerConfig]:
+def broker_configs(app: Any) -> list[BrokerConfig]:
     """Return the raftcoord brokers of an app, including its failover URLs."""
     configs = []
     for connection in (app.connection_for_write(), app.connection_for_read()):  # these do not connect

@@ -20,7 +20,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from itertools import compress
 from typing import Any, Final
 
@@ -68,13 +68,13 @@ def broadcast(
     return replies
 
 
-def expire_unless_notice(
-    maybe_expire: Callable[[Any], Any], request: Any, revoked_ids: Container[str]
-) -> Any:
+def expire_unless_notice(maybe_expire: Callable[[Any], Any], request: Any) -> Any:
     """Wrap `Request.maybe_expire`, so that a worker reports a notice as revoked, and not as expired."""
+    from celery.worker.state import revoked  # producers need not import Celery's worker
+
     is_expired = maybe_expire(request)  # which also revokes the task
     # A full set can evict the id at once, and then only the expiry stops the task (invariant 2).
-    return is_expired and not (_NOTICE_HEADER in request.request_dict and request.id in revoked_ids)
+    return is_expired and not (_NOTICE_HEADER in request.request_dict and request.id in revoked)
 
 
 def _revoke_delayed(app: Any, client: Any, task_ids: list[str], *, is_targeted: bool) -> None:

@@ -8,7 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +17,7 @@ from celery.worker import state
 from celery.worker.request import Request
 from celery.worker.worker import WorkController
 
+from raftcoord.brokers.internals import check_names
 from raftcoord.celery.main_loop import fail_without_running
 from raftcoord.celery.patching import wrap
 from raftcoord.celery.transport import Channel
@@ -26,13 +26,17 @@ from raftcoord.client.logs import get_logger
 logger = get_logger(__name__)
 
 
-@functools.cache
 def install() -> None:
-    """Patch this process, once. Tasks from other brokers are not affected."""
+    """Patch this process. Tasks from other brokers are not affected."""
     wrap(WorkController, "_process_task_sem", _wait_for_process)
     wrap(WorkController, "_process_task", _pass_to_pool)
     wrap(thread, "apply_target", _apply_in_thread)
     Channel.running_tasks = state.active_requests
+    check_names(
+        "a task whose claim has ended may still run, or keep its pool slot",
+        "celery.worker.components Pool _process_task _process_task_sem _quick_release",
+        "celery.concurrency.thread TaskPool.on_apply apply_target accept_callback",
+    )
 
 
 def _is_ours(request: Any) -> bool:

@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final, TypeVar
 
+from raftcoord.brokers.internals import check_names
 from raftcoord.celery.patching import wrap
 
 _RECHECK_S: Final = 0.25  # how often a postponed limit is checked again
@@ -33,6 +34,7 @@ _STARTED_AT, _STOPPED_S = (
 _TRACER: Final = ("celery.app.trace", "trace_task")
 _OWN_METHODS: Final = frozenset({("celery.app.task", "retry"), ("celery.app.task", "replace")})
 _OWN_STEPS: Final = frozenset({"on_error", "store_result", "state"})  # called by the tracer
+_IF_CHANGED: Final = "a time limit or a lost lock may interrupt a task's retry, chain or result"
 
 _T = TypeVar("_T")
 
@@ -114,6 +116,14 @@ def install() -> None:
     from billiard.pool import Pool, TimeoutHandler
     from celery.concurrency.asynpool import AsynPool
 
+    check_names(
+        _IF_CHANGED,
+        "celery.app.trace build_tracer.<locals>.trace_task time_start state on_error store_result",
+        "celery.app.task Task retry replace",
+        "celery.utils.dispatch.signal Signal.send",  # for `outages.py`
+        "celery.concurrency.asynpool AsynPool _cache on_timeout_set",
+        "billiard.pool TimeoutHandler _process_by_pid _worker_pid _time_accepted _timeout _soft_timeout",
+    )
     wrap(Pool, "WorkerProcess", _create_process)
     wrap(TimeoutHandler, "on_soft_timeout", _on_soft_timeout)
     wrap(TimeoutHandler, "on_hard_timeout", _on_hard_timeout)
@@ -121,6 +131,7 @@ def install() -> None:
     if "gevent" in sys.modules:
         from celery.concurrency import gevent
 
+        check_names(_IF_CHANGED, "gevent.timeout Timeout.start _on_expiration timer")
         gevent.apply_timeout = functools.partial(gevent.apply_timeout, Timeout=_gevent_limit(gevent.Timeout))
 
 

@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
+from kombu import Producer
 from kombu.transport import base, virtual
 
 from raftcoord import Client, ClientState, Variable, __version__
@@ -54,6 +55,7 @@ from raftcoord.celery.chunks import Chunks
 from raftcoord.celery.key_prefix import check_key_prefix
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
 from raftcoord.celery.outages import is_needed_by_task, outlast
+from raftcoord.celery.patching import wrap
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.celery.settings import connection_config, warn_about_ignored, warn_once
 from raftcoord.client import forking
@@ -431,6 +433,7 @@ class Transport(virtual.Transport):
         return uri if include_password else redact_url(uri, mask)
 
     def establish_connection(self) -> Any:
+        wrap(Producer, "maybe_declare", _declare_unless_cached)
         warn_about_ignored(self.client)
         self.config = connection_config(self.client)
         self.deliveries_max = check_deliveries_max(self.client.transport_options.get("deliveries_max"))
@@ -604,3 +607,17 @@ class Transport(virtual.Transport):
         finally:
             if not is_idle:
                 self.wake()
+
+
+def _declare_unless_cached(
+    declare: Callable[..., Any], producer: Any, entity: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Check kombu's cache first. kombu copies the queue before it checks, which is a fifth of `delay`."""
+    transport = entity and getattr(producer.channel, "connection", None)  # None without an open channel
+    if (
+        isinstance(transport, Transport)
+        and entity.can_cache_declaration
+        and hash(entity) in transport.client.declared_entities
+    ):
+        return False
+    return declare(producer, entity, *args, **kwargs)

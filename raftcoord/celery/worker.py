@@ -1,26 +1,31 @@
-"""Adapts the Celery worker to a broker that holds delayed (ETA) tasks itself."""
+"""Adapts the Celery worker, as far as its broker and its result backends require."""
 
 from __future__ import annotations
 
 import functools
 import itertools
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from celery import bootsteps, signals
+from celery.backends.rpc import RPCBackend
 from celery.concurrency import prefork
 from celery.utils.log import get_logger
 from celery.worker import control
 from celery.worker.consumer.connection import Connection
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
-from celery.worker.state import revoked
 from kombu.serialization import prepare_accept_content
 
 from raftcoord import ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, BrokerConfig, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import events, main_loop, task_start, time_limits
+from raftcoord.celery.backend import Backend
+from raftcoord.celery.background import task_states
 from raftcoord.celery.messages import decode_message, is_task
+from raftcoord.celery.outages import broker_configs
+from raftcoord.celery.patching import wrap
 from raftcoord.celery.revoking import expire_unless_notice
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
@@ -35,9 +40,8 @@ logger = get_logger(__name__)
 
 _send_hello: Final = Mingle.send_hello
 _connection_info: Final = Connection.info
-_maybe_expire: Final = Request.maybe_expire
-_process_destructor: Final = prefork.process_destructor
 
+SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
 LISTED_MAX: Final = 1000  # delayed tasks per reply
 LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
 _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
@@ -46,19 +50,51 @@ _aio_clients: Final[dict[BrokerConfig, aio.Client]] = {}
 
 
 def prepare(app: Any) -> None:
-    """Patch this process's worker. With another broker, its only effect is that clients close at exit."""
+    """Prepare this process's worker. Its tasks may use raftcoord objects with any broker and backend."""
     events.worker_exchanges.add(app.conf.event_exchange)
-    prefork.process_destructor = _end_pool_process
-    Connection.info = _redacted_connection_info
-    Request.maybe_expire = lambda request: expire_unless_notice(_maybe_expire, request, revoked)
-    Mingle.send_hello = _send_hello_that_fits
-    # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
-    Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
-    control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
-    main_loop.install()
-    task_start.install()
-    time_limits.install()
+    wrap(prefork, "process_destructor", _end_pool_process)
+    signals.worker_shutdown.connect(_wait_for_task_states)
+    app.steps["worker"].add(_Adapt)
     offer_cluster_to_tasks(app)
+
+
+class _Adapt(bootsteps.Step):
+    """Patches the worker after the application's signal handlers, which may still configure the app."""
+
+    def __init__(self, worker: Any, **_: Any) -> None:
+        if _has_our_broker(worker.app):  # the other steps are about to read what this changes
+            task_start.install()
+            # Enable mingle: a new worker must learn the revoked ids, because it may receive a delayed task.
+            Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
+        if hasattr(worker, "emit_banner"):
+            signals.celeryd_after_setup.connect(_adapt)
+        else:  # an embedded `WorkController` does not send that signal
+            _adapt(worker)
+
+
+def _has_our_broker(app: Any) -> bool:
+    return bool(broker_configs.__wrapped__(app))  # not cached, because the settings may still change
+
+
+def _adapt(instance: Any, **_: Any) -> None:
+    app = instance.app
+    if has_our_broker := _has_our_broker(app):
+        Connection.info = _redacted_connection_info
+        wrap(Request, "maybe_expire", expire_unless_notice)
+        Mingle.send_hello = _send_hello_that_fits
+        control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
+        main_loop.install_for_broker()
+        time_limits.install()
+    for owner in (app, *app.tasks.values()):  # a task may have its own backend
+        try:
+            kind = owner.backend.__class__
+        except Exception:  # a custom property may work only while its task runs
+            kind = Backend
+        if issubclass(kind, Backend):
+            main_loop.install_for_backend()
+            time_limits.install()
+        elif has_our_broker and issubclass(kind, RPCBackend):
+            main_loop.install_for_rpc()
 
 
 def name_clients(node_name: str) -> None:
@@ -88,10 +124,14 @@ def _aio_client_for_config(config: BrokerConfig) -> aio.Client:
     return client
 
 
-def _end_pool_process(pid: int, exitcode: int) -> None:
+def _wait_for_task_states(**_: Any) -> None:
+    task_states.wait(SHUTDOWN_WAIT_S)
+
+
+def _end_pool_process(end: Callable[..., Any], pid: int, exitcode: int) -> None:
     """Close a pool process's clients after the application's shutdown handlers. The pool skips `atexit`."""
     try:
-        _process_destructor(pid, exitcode)
+        end(pid, exitcode)
     finally:
         run_handlers()
 

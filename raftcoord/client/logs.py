@@ -38,9 +38,12 @@ class _DeferredLogFilter:
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return True if this thread may handle `record`. Otherwise queue it for the helper thread."""
+        is_on_loop = green.native_ident() in self.loop_threads
+        if record.name == "asyncio" and not is_on_loop:  # a record of the application's own event loop
+            return True
         if isinstance(record.args, tuple):  # keep the format string: log tools group records by it
             record.args = tuple(_sanitize(argument) for argument in record.args)
-        if green.native_ident() not in self.loop_threads:
+        if not is_on_loop:
             return True
         with contextlib.suppress(RuntimeError):  # the interpreter is exiting; `_finish` handles the records
             self._runner.put(lambda: _handle(record))
@@ -75,6 +78,7 @@ def _sanitize(argument: object) -> object:
 
 
 _log_filter: Final = _DeferredLogFilter()
+_warned: Final[set[str]] = set()
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -92,3 +96,12 @@ def defer_handlers_on(thread_id: int) -> None:
 def allow_handlers_on(thread_id: int) -> None:
     """Let log handlers run on the given thread again."""
     _log_filter.loop_threads.discard(thread_id)
+
+
+def warn_changed(name: str, effect: str) -> None:
+    """Log, once per process, that a library's internal `name` is not what raftcoord expects."""
+    if name not in _warned:
+        _warned.add(name)  # first, because a log handler may call the client
+        get_logger(__name__).warning(
+            "library_changed name=%r text=%r", name, f"{effect}. Upgrade raftcoord, or downgrade the library"
+        )

@@ -45,6 +45,7 @@ from raftcoord import (
     aio,
 )
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
+from raftcoord.brokers.internals import check_names
 from raftcoord.brokers.outages import OUTAGES, keep_trying
 from raftcoord.brokers.prefetch import (
     DEAD_LETTERS,
@@ -107,6 +108,12 @@ class Broker(dramatiq.Broker):
         self._dead_letter_ttl_s = parse_duration(dead_letter_ttl, what="dead_letter_ttl")
         self._deliveries_max = check_deliveries_max(deliveries_max)
         super().__init__(middleware=middleware)
+        check_names(
+            "a message's retry or result may be lost",
+            "dramatiq.results.backend ResultBackend.store_result _store",
+            "dramatiq.middleware.time_limit TimeLimit.after_process_message remove_timeout",
+            "dramatiq.middleware.shutdown ShutdownNotifications.after_process_message remove_notification",
+        )
 
     @property
     def client(self) -> Client:

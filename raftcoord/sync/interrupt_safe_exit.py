@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import sys
@@ -26,7 +27,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftcoord.client import green
 from raftcoord.client.call_owner import on_behalf_of, set_caller
-from raftcoord.client.logs import get_logger
+from raftcoord.client.logs import get_logger, warn_changed
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
 logger = get_logger(__name__)
@@ -151,3 +152,21 @@ def _release_abandoned(block: _Block, still_holds: Callable[[], bool], owner: th
         with on_behalf_of(owner):
             exit_call = block._entered().__aexit__(type(interrupt), interrupt, None)
             asyncio.ensure_future(exit_call)  # noqa: RUF006  # the client keeps it alive
+
+
+def _check_opcodes() -> None:
+    """Warn if `_is_with` cannot tell `with` from other lookups on this interpreter."""
+    seen = []
+
+    def look_up(_: object) -> Callable[..., None]:
+        seen.append(_is_with(sys._getframe(1)))
+        return lambda *_: None
+
+    probe = type("Probe", (contextlib.nullcontext,), {"__exit__": property(look_up)})()
+    with probe:
+        _ = probe.__exit__, probe.__exit__(), hasattr(probe, "__exit__")
+    if seen != [True, False, False, False]:
+        warn_changed("Python's opcodes", "an interrupt may leak a lock, or a lookup of __exit__ release it")
+
+
+_check_opcodes()

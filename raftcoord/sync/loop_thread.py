@@ -32,7 +32,7 @@ from raftcoord.client.call_owner import Owner, is_running
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.event_loop import new_event_loop
-from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
+from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger, warn_changed
 from raftcoord.client.releases import is_skipped_at_exit
 from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
@@ -183,6 +183,10 @@ def _adapt_to_green_threads(pending: ThreadCall[Any], thread: LoopThread) -> Non
     pending.caller = green.current_thread()
     if not is_exiting():
         pending.ended = green.latch()
+    if (pools := sys.modules.get("concurrent.futures.thread")) and not hasattr(
+        pools, "_global_shutdown_lock"
+    ):
+        warn_changed("concurrent.futures:_global_shutdown_lock", "a late gevent patch may block thread pools")
     if not (green.has_green_threads() or _process_state.has_warned_of_threads):
         _process_state.has_warned_of_threads = True
         logger.warning(

@@ -3,16 +3,19 @@
 import asyncio
 import os
 import socket
+import time
 
 import celery
 import pytest
 from celery import Celery
 
 from raftcoord import Client, LocalCluster, Lock, Variable, aio
-from tests.support.celery_apps import app_at, worker_of
+from tests.support.celery_apps import app_at, names_in, worker_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
+
+_held = []
 
 
 def make_app(url):
@@ -37,11 +40,26 @@ def make_app(url):
             (held,) = lock.client.names("named/")
         return [held.holders[0].name, os.getpid()]
 
+    @app.task(name="hold", shared=False)
+    def hold(hangs):
+        lock = Lock("held", client=Client(session_ttl=600))
+        _held.append(lock.acquire())
+        try:
+            Celery(broker=os.environ["OTHER"], set_as_current=False).send_task("sent")
+            time.sleep(600 if hangs else 0)
+        finally:
+            if hangs:
+                lock.release()
+
     return app
 
 
 app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
 app.conf.worker_pool_start_method = os.environ.get("START_METHOD", "fork")
+if "HANGS" in os.environ:  # only the worker itself can publish to its `memory://` broker
+    app.conf.update(broker_url="memory://", result_backend="rpc://")
+    _hold = app.tasks["hold"].s(os.environ["HANGS"] == "True").set(soft_time_limit=5)
+    celery.signals.worker_ready.connect(lambda **_: _hold.delay(), weak=False)
 
 
 can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Celery 5.7")
@@ -84,3 +102,18 @@ def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, t
             return {waiter.name.rpartition("-")[0] for queue in queues for waiter in queue.waiters}
 
         assert eventually(lambda: consumers() == {f"billing@{host}:{worker.process.pid}"})
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["process exit", "time limit"])
+def test_task_on_another_broker_publishes_and_frees_its_lock(cluster, tmp_path, hangs):
+    with app_at(cluster.address, make_app) as app, Client(cluster.address):
+        environment = {
+            "RAFTCOORD_ADDRESS": cluster.address,
+            "OTHER": app.conf.broker_url,
+            "HANGS": str(hangs),
+        }
+        with worker_of(app, __name__, tmp_path / "log", "-c1", "--max-tasks-per-child=1", **environment):
+            assert eventually(lambda: names_in(app, "queues/"))
+            lock = Lock("held")
+            assert lock.acquire(timeout=60)
+            lock.release()

@@ -14,6 +14,8 @@ import multiprocessing.process
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
+from raftcoord.client.logs import warn_changed
+
 ClientTarget: TypeAlias = "tuple[str, str | None, tuple[Any, ...]]"  # addresses, namespace, `Learned`
 _KEY: Final = "raftcoord"
 
@@ -51,4 +53,6 @@ def inherited_target(kind: str) -> ClientTarget | None:
 def _configuration() -> dict[str, Any]:
     """Return the private dict that `multiprocessing` copies from a process to its children."""
     configuration: dict[str, Any] = getattr(multiprocessing.process.current_process(), "_config", {})
+    if not configuration:
+        warn_changed("multiprocessing:_config", "spawned workers do not inherit the client's addresses")
     return configuration
