@@ -387,9 +387,11 @@ class Core:
             self.disconnect("session lost")
         self._on_close = {}
         on_lost, self._on_lost = self._on_lost, {}
+        has_changed = self._store_state(ClientState.LOST)  # an `on_lost` callback may read the state
         for key, (function, _) in on_lost.items():
             function(key)
-        self._set_state(ClientState.LOST)
+        if has_changed:
+            self._on_state(ClientState.LOST)
 
     def _watch_session(self) -> None:
         """Arm the timer that expires the session on the client. Renewals only move `expires_at`.
@@ -567,11 +569,17 @@ class Core:
                 waiter.set_exception(error)
 
     def _set_state(self, state: ClientState) -> None:
-        if state is not self.state:
-            shown = "closed" if self.is_closing and state is ClientState.LOST else state.value
-            logger.info("client_state from=%s to=%s session=%d", self.state.value, shown, self.session.id)
-            self.state = state
+        if self._store_state(state):
             self._on_state(state)
+
+    def _store_state(self, state: ClientState) -> bool:
+        """Set the state without notifying listeners, and return whether it has changed."""
+        if state is self.state:
+            return False
+        shown = "closed" if self.is_closing and state is ClientState.LOST else state.value
+        logger.info("client_state from=%s to=%s session=%d", self.state.value, shown, self.session.id)
+        self.state = state
+        return True
 
 
 def log_unconfirmed(releases: Iterable[Operation[Any] | None]) -> None:

@@ -198,7 +198,7 @@ async def test_session_loss_fails_calls_and_locks_then_opens_new_session(
 ) -> None:
     events: list[object] = []
     client.add_listener(events.append)
-    lock = aio.Lock("l", client, on_lost=lambda: events.append("lock lost"))
+    lock = aio.Lock("l", client, on_lost=lambda: events.append(("lock lost", client.state)))
     unused = aio.Lock("l", client, on_lost=lambda: events.append("never"))
     await lock.acquire()
     getting = await peer.begun(aio.Queue("q", client=client).get())
@@ -212,7 +212,7 @@ async def test_session_loss_fails_calls_and_locks_then_opens_new_session(
     assert events == [
         ClientState.CONNECTED,
         ClientState.SUSPENDED,
-        "lock lost",
+        ("lock lost", ClientState.LOST),
         ClientState.LOST,
         ClientState.CONNECTED,
     ]
