@@ -33,7 +33,7 @@ from raftcoord.celery import chunks, quota
 from raftcoord.celery.background import is_revoking, mark_task
 from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
 from raftcoord.celery.outages import outlast_for_state
-from raftcoord.celery.patching import wrap
+from raftcoord.celery.patching import backend_patches, wrap
 from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult, throw_if_any_failed
 from raftcoord.client.timeouts import parse_timeout
@@ -92,6 +92,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app=app, url=url or SCHEME, **kwargs)
         wrap(ResultSet, "maybe_throw", _throw_in_one_read)
+        backend_patches.require()
         conf = app.conf
         self._config, options = backend_settings(conf, self.url)
         self._read_timeout_s = parse_timeout(options.get("timeout", READ_TIMEOUT_S))

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from raftcoord.celery import quota
+from raftcoord.celery.patching import backend_patches, broker_patches
 from raftcoord.client import forking
 from raftcoord.client.logs import get_logger
 from raftcoord.sync.loop_thread import is_exiting
@@ -126,7 +127,8 @@ def run_for_task(app: Any, backend: Any, task_id: str | None, job: Callable[[], 
 
 def mark_task(backend: Any, task_id: str, mark: Callable[[], object]) -> Any:
     """Call one of a backend's `mark_as_…` methods. The main loop leaves the call to a job."""
-    if not quota.is_main_loop():
+    # A worker that imports this package after `worker_init` is unpatched, and awaits no jobs at shutdown.
+    if not (quota.is_main_loop() and (backend_patches.is_installed or broker_patches.is_installed)):
         return mark()
     if (tasks := to_revoke.get()) is not None:
         return tasks.append((backend, task_id))

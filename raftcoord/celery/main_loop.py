@@ -36,15 +36,10 @@ _COMMANDS_THAT_READ: Final = ("scheduled", "dump_schedule")
 
 
 def install_for_broker() -> None:
-    """Patch a worker with our broker."""
-    _wrap_failures()
+    """Patch a worker with our broker, including the `rpc://` backend, which publishes through it."""
+    _wrap_task_endings()
     wrap(Node, "dispatch", _dispatch)
     wrap(Node, "reply", _reply)
-
-
-def install_for_rpc() -> None:
-    """Patch the `rpc://` backend. An override would miss the application's subclasses and instances."""
-    _wrap_revoke()
     wrap(RPCBackend, "get_state", _get_state)
     for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
         wrap(RPCBackend, name, _mark)
@@ -52,8 +47,7 @@ def install_for_rpc() -> None:
 
 def install_for_backend() -> None:
     """Patch a worker with our backend."""
-    _wrap_failures()
-    _wrap_revoke()
+    _wrap_task_endings()
     # Celery stores a chord member's result first, and reports to the chord afterwards. If the process dies in
     # between, two code paths acknowledge the task because its result says SUCCESS.
     if version_info >= (5, 7):
@@ -65,12 +59,9 @@ def install_for_backend() -> None:
     )
 
 
-def _wrap_failures() -> None:
+def _wrap_task_endings() -> None:
     wrap(Request, "on_timeout", _on_timeout)
     wrap(Request, "on_failure", _on_failure)
-
-
-def _wrap_revoke() -> None:
     wrap(control, "_revoke", _revoke)  # `control_command` would miss custom commands that call `revoke`
     wrap(Request, "terminate", _terminate)
 

@@ -55,7 +55,7 @@ from raftcoord.celery.chunks import Chunks
 from raftcoord.celery.key_prefix import check_key_prefix
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
 from raftcoord.celery.outages import is_needed_by_task, outlast
-from raftcoord.celery.patching import wrap
+from raftcoord.celery.patching import broker_patches, wrap
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.celery.settings import connection_config, warn_about_ignored, warn_once
 from raftcoord.client import forking
@@ -410,6 +410,7 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
+        broker_patches.require()
         self._id, self._generation = uuid.uuid4().hex, forking.current_generation()
         self._declared: dict[str, Target] = {}
         self._temporary: set[str] = set()  # names of temporary queues

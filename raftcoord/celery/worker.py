@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
-from celery import bootsteps, signals
-from celery.backends.rpc import RPCBackend
+from celery import signals
+from celery.app import backends
 from celery.concurrency import prefork
 from celery.utils.log import get_logger
 from celery.worker import control
@@ -25,7 +26,7 @@ from raftcoord.celery.backend import Backend
 from raftcoord.celery.background import task_states
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.outages import broker_configs
-from raftcoord.celery.patching import wrap
+from raftcoord.celery.patching import backend_patches, broker_patches, wrap
 from raftcoord.celery.revoking import expire_unless_notice
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
@@ -40,6 +41,7 @@ logger = get_logger(__name__)
 
 _send_hello: Final = Mingle.send_hello
 _connection_info: Final = Connection.info
+_process_destructor: Final = prefork.process_destructor
 
 SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
 LISTED_MAX: Final = 1000  # delayed tasks per reply
@@ -52,49 +54,42 @@ _aio_clients: Final[dict[BrokerConfig, aio.Client]] = {}
 def prepare(app: Any) -> None:
     """Prepare this process's worker. Its tasks may use raftcoord objects with any broker and backend."""
     events.worker_exchanges.add(app.conf.event_exchange)
-    wrap(prefork, "process_destructor", _end_pool_process)
+    # Not with `wrap`: a spawned process gets this function by name, and would find Celery's original.
+    prefork.process_destructor = _end_pool_process
     signals.worker_shutdown.connect(_wait_for_task_states)
-    app.steps["worker"].add(_Adapt)
+    # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
+    Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
+    # The pool keeps references to the functions that these replace, so they cannot be installed on demand.
+    task_start.install()
+    time_limits.install()
+    broker_patches.provide(_install_for_broker)
+    backend_patches.provide(main_loop.install_for_backend)
+    signals.worker_ready.connect(_require_for_consumer)
     offer_cluster_to_tasks(app)
+    _require_configured(app)
 
 
-class _Adapt(bootsteps.Step):
-    """Patches the worker after the application's signal handlers, which may still configure the app."""
-
-    def __init__(self, worker: Any, **_: Any) -> None:
-        if _has_our_broker(worker.app):  # the other steps are about to read what this changes
-            task_start.install()
-            # Enable mingle: a new worker must learn the revoked ids, because it may receive a delayed task.
-            Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
-        if hasattr(worker, "emit_banner"):
-            signals.celeryd_after_setup.connect(_adapt)
-        else:  # an embedded `WorkController` does not send that signal
-            _adapt(worker)
+def _require_for_consumer(sender: Any, **_: Any) -> None:
+    _require_configured(sender.app)
 
 
-def _has_our_broker(app: Any) -> bool:
-    return bool(broker_configs.__wrapped__(app))  # not cached, because the settings may still change
-
-
-def _adapt(instance: Any, **_: Any) -> None:
-    app = instance.app
-    if has_our_broker := _has_our_broker(app):
-        Connection.info = _redacted_connection_info
-        wrap(Request, "maybe_expire", expire_unless_notice)
-        Mingle.send_hello = _send_hello_that_fits
-        control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
-        main_loop.install_for_broker()
-        time_limits.install()
-    for owner in (app, *app.tasks.values()):  # a task may have its own backend
-        try:
-            kind = owner.backend.__class__
-        except Exception:  # a custom property may work only while its task runs
-            kind = Backend
+def _require_configured(app: Any) -> None:
+    """Install what the settings call for. The first use could be inside a function that needs a patch."""
+    with contextlib.suppress(Exception):  # Celery reports an invalid backend when it loads the backend
+        # `app.backend` would cache the backend, and Celery would ignore later changes to its settings.
+        kind, _ = backends.by_url(app.backend_cls or app.conf.result_backend, app.loader)
         if issubclass(kind, Backend):
-            main_loop.install_for_backend()
-            time_limits.install()
-        elif has_our_broker and issubclass(kind, RPCBackend):
-            main_loop.install_for_rpc()
+            backend_patches.require()
+    if broker_configs.__wrapped__(app):  # not cached, because the settings may still change
+        broker_patches.require()
+
+
+def _install_for_broker() -> None:
+    Connection.info = _redacted_connection_info
+    wrap(Request, "maybe_expire", expire_unless_notice)
+    Mingle.send_hello = _send_hello_that_fits
+    control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
+    main_loop.install_for_broker()
 
 
 def name_clients(node_name: str) -> None:
@@ -128,10 +123,10 @@ def _wait_for_task_states(**_: Any) -> None:
     task_states.wait(SHUTDOWN_WAIT_S)
 
 
-def _end_pool_process(end: Callable[..., Any], pid: int, exitcode: int) -> None:
+def _end_pool_process(pid: int, exitcode: int) -> None:
     """Close a pool process's clients after the application's shutdown handlers. The pool skips `atexit`."""
     try:
-        end(pid, exitcode)
+        _process_destructor(pid, exitcode)
     finally:
         run_handlers()
 

@@ -12,40 +12,42 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ALWAYS = {
+    "AsynPool._on_hard_timeout",
     "Control.broadcast",
+    "Mingle.compatible_transports",
+    "Pool.WorkerProcess",
     "RPCBackend.store_result",
     "Task.retry",
+    "TimeoutHandler.on_hard_timeout",
+    "TimeoutHandler.on_soft_timeout",
+    "WorkController._process_task",
+    "WorkController._process_task_sem",
     "celery.app.utils.sanitize_url",
     "celery.concurrency.prefork.process_destructor",
+    "celery.concurrency.thread.apply_target",
     "group.apply_async",
     "kombu.utils.url.sanitize_url",
 }
 EITHER = ALWAYS | {
-    "AsynPool._on_hard_timeout",
-    "Pool.WorkerProcess",
     "Request.on_failure",
     "Request.on_timeout",
-    "TimeoutHandler.on_hard_timeout",
-    "TimeoutHandler.on_soft_timeout",
+    "Request.terminate",
+    "celery.worker.control._revoke",
 }
 BROKER = EITHER | {
     "Connection.info",
-    "Mingle.compatible_transports",
     "Mingle.send_hello",
     "Node.dispatch",
     "Node.reply",
+    "RPCBackend.get_state",
+    "RPCBackend.mark_as_failure",
+    "RPCBackend.mark_as_retry",
+    "RPCBackend.mark_as_revoked",
     "Request.maybe_expire",
-    "WorkController._process_task",
-    "WorkController._process_task_sem",
-    "celery.concurrency.thread.apply_target",
 }
-REVOKE = {"Request.terminate", "celery.worker.control._revoke"}
-BACKEND = EITHER | REVOKE | {"ResultSet.maybe_throw"}
+BACKEND = EITHER | {"ResultSet.maybe_throw"}
 if celery.version_info >= (5, 7):
     BACKEND.add("Request._success_was_stored")
-RPC = REVOKE | {
-    f"RPCBackend.{name}" for name in ("get_state", "mark_as_failure", "mark_as_retry", "mark_as_revoked")
-}
 
 OURS = "app.conf.broker_url = URL"
 LATE = "signals.{}.connect(lambda **_: app.conf.update({}=URL), weak=False)"
@@ -54,7 +56,7 @@ CASES = {
     "broker": (OURS, BROKER),
     "backend": ("app.conf.result_backend = URL", BACKEND),
     "both": (f"{OURS}; app.conf.result_backend = URL", BROKER | BACKEND),
-    "rpc": (f"{OURS}; app.conf.result_backend = 'rpc://'", BROKER | RPC),
+    "rpc": (f"{OURS}; app.conf.result_backend = 'rpc://'", BROKER),
     "rpc on another broker": ("app.conf.result_backend = 'rpc://'", ALWAYS),
     "environment or --broker": ("import os; os.environ['CELERY_BROKER_URL'] = URL", BROKER),
     "failover list": ("app.conf.broker_url = ['memory://', URL]", BROKER),
@@ -69,6 +71,11 @@ CASES = {
     ),
     "broker set by a signal handler": (LATE.format("worker_init", "broker_url"), BROKER),
     "backend set by a signal handler": (LATE.format("celeryd_after_setup", "result_backend"), BACKEND),
+    "broker set after setup": (LATE.format("celeryd_after_setup", "broker_url"), BROKER),
+    "backend set after an embedded worker exists": (
+        "app.WorkController(); app.conf.result_backend = URL",
+        BACKEND,
+    ),
 }
 
 

@@ -119,7 +119,7 @@ def test_celery_main_loop_waiting_for_quota_exits_at_shutdown(small_cluster, mon
     def main_loop(backend):
         quota.mark_main_loop()
         try:
-            backend.store_result("id", None, "STARTED")  # as a signal handler might
+            backend.mark_as_revoked("expired")
         except SystemExit as error:
             raised.append(error.code)
 

@@ -104,13 +104,18 @@ def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, t
         assert eventually(lambda: consumers() == {f"billing@{host}:{worker.process.pid}"})
 
 
-@pytest.mark.parametrize("hangs", [False, True], ids=["process exit", "time limit"])
-def test_task_on_another_broker_publishes_and_frees_its_lock(cluster, tmp_path, hangs):
+@pytest.mark.parametrize(
+    ("hangs", "start"),
+    [(False, "fork"), pytest.param(False, "spawn", marks=can_spawn), (True, "fork")],
+    ids=["process exit", "spawned process exit", "time limit"],
+)
+def test_task_on_another_broker_publishes_and_frees_its_lock(cluster, tmp_path, hangs, start):
     with app_at(cluster.address, make_app) as app, Client(cluster.address):
         environment = {
             "RAFTCOORD_ADDRESS": cluster.address,
             "OTHER": app.conf.broker_url,
             "HANGS": str(hangs),
+            "START_METHOD": start,
         }
         with worker_of(app, __name__, tmp_path / "log", "-c1", "--max-tasks-per-child=1", **environment):
             assert eventually(lambda: names_in(app, "queues/"))

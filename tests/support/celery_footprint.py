@@ -32,4 +32,5 @@ if __name__ == "__main__":
     exec(f"import raftcoord.celery\n{sys.argv[1]}", names)
     worker = names["Worker"](app=names["app"], quiet=True, redirect_stdouts=False)
     worker.on_start()  # the last step before the pool starts and the worker connects
+    _ = worker.app.backend, worker.app.connection_for_read().transport  # a running worker loads both
     print(json.dumps(sorted({name for name, value in attributes() if is_ours(value)})))
