@@ -234,8 +234,8 @@ class Configuration:
         is_outside = own is None or own.standing == "learner"
         views = self.address_book.voter_views.values()
         reported = [view for view in views if self._id in view or (is_outside and view)]
-        # A log that does not list us is older than any member's report. The dial targets are no substitute:
-        # they include learners and omit the voter that we replace, so their majority need not be a quorum.
+        # A log that does not list us is known to be outdated, so prefer the reports. Never count dial
+        # targets: they include learners and omit the voter that we replace, so a majority is no quorum.
         return reported if own is None and reported else [membership.voters, *reported]
 
     def _announce_bootstrap(self) -> None:
