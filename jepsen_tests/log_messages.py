@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 CORRUPTION_FOUND: Final = "damage_found"
+CORRUPTION_SKIPPED: Final = "journal_was_written_anew"
 DIRECTORY_OPENED: Final = "data_folder_opened"
 DISK_FULL: Final = "waiting_for_room"
 REJOIN_ALLOWED: Final = "folder_lost member="

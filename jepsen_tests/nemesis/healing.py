@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.corruption import Corruption, Target, log_end, read_segments
 from jepsen_tests.hosts.replica import POLL_INTERVAL_S, Replica
-from jepsen_tests.log_messages import CORRUPTION_FOUND, DIRECTORY_OPENED, REJOIN_ALLOWED
+from jepsen_tests.log_messages import CORRUPTION_FOUND, CORRUPTION_SKIPPED, DIRECTORY_OPENED, REJOIN_ALLOWED
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, InvariantViolated, NoEffect, one_at_a_time
 from jepsen_tests.nemesis.operator import wait_until
 from raftcoord import aio
@@ -113,6 +113,8 @@ async def corrupt_and_heal(
         return f"{victim.name} rejoined after {what}"
     if CORRUPTION_FOUND in victim.log_text()[log_offset:]:
         return f"{victim.name} repaired its log after {what}"
+    if CORRUPTION_SKIPPED in victim.log_text()[log_offset:]:
+        return f"{victim.name} discarded a corrupt segment that it no longer needed after {what}"
     if may_be_harmless:
         return f"{victim.name} needed no repair after {what}"
     raise NoEffect(f"{victim.name} did not notice that {what}")
