@@ -320,7 +320,11 @@ class Prefetcher:
             self._held.pop(state, None)
         self._resume()
 
-    def _on_failed_ack(self, error: RaftcoordError) -> None:
+    def _on_failed_ack(self, state: ClaimState, error: RaftcoordError) -> None:
+        if isinstance(error, QueueClosed):  # routine: remote control deletes its reply queue at once
+            logger.info("message_not_settled object=%s error=%r", state._what, error)
+        else:
+            state.log_failed_release(error)
         if not isinstance(error, _HARMLESS):
             self._fail(error)
 

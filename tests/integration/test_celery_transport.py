@@ -95,6 +95,27 @@ def test_kombu_redelivers_unacked_messages_in_order(connection, store):
     ]
 
 
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_refused_ack_warns_only_if_message_is_redelivered(connection, store, caplog, count, is_deleted):
+    """Remote control deletes its reply queue while the acknowledgements of the replies still linger."""
+    send(connection, "late", *range(count))
+    with consuming(connection, "late") as receive:
+        messages = [receive() for _ in range(count)]
+        if is_deleted:
+            connection.default_channel.queue_delete("late")
+        else:
+            queue = Queue("queues/late", client=store)
+            for claimed in queue.claimed():
+                queue.take_back(claimed.fence, delay="1h")
+        caplog.set_level("INFO")
+        for message in messages:
+            message.ack()
+    eventually(lambda: sum("queues/late" in text for text in caplog.messages) == count)
+    levels = {record.levelname for record in caplog.records if "queues/late" in record.getMessage()}
+    assert levels == {"INFO" if is_deleted else "WARNING"}
+
+
 @pytest.mark.parametrize(("auto_delete", "declarations"), [(False, 1), (True, 3)])
 def test_publish_copies_and_declares_queue_only_until_declaration_is_cached(
     connection, store, monkeypatch, auto_delete, declarations

@@ -3,7 +3,7 @@
 Invariants:
   1. A queued acknowledgement is sent within `LINGER_S`, by `send`, or when the client closes.
   2. A claim that was lost does not keep the others in its batch from being acknowledged.
-  3. Every acknowledgement that fails is logged.
+  3. Every acknowledgement that fails is reported to `on_failure`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class AckSender:
     """The acknowledgements of one worker. Use it on the event loop, unless noted otherwise.
 
     Args:
-        on_failure: called with the error of each acknowledgement that fails.
+        on_failure: called with the claim and the error of each acknowledgement that fails. It must log them.
         on_sent: called with the claims whose acknowledgements have just left the queue.
 
     Attributes:
@@ -42,7 +42,7 @@ class AckSender:
 
     def __init__(
         self,
-        on_failure: Callable[[RaftcoordError], object],
+        on_failure: Callable[[ClaimState, RaftcoordError], object],
         on_sent: Callable[[list[ClaimState]], object] = lambda states: None,
     ) -> None:
         self._on_failure, self._on_sent = on_failure, on_sent
@@ -126,8 +126,7 @@ class AckSender:
     def fail(self, state: ClaimState, error: RaftcoordError) -> None:
         """End a finished claim that cannot be acknowledged (invariant 3)."""
         state.forget(state.hold)
-        state.log_failed_release(error)
-        self._on_failure(error)
+        self._on_failure(state, error)
 
 
 def _refusal(state: ClaimState, code: int, payload: object) -> RaftcoordError:

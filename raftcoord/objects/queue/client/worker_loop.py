@@ -25,7 +25,7 @@ from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.client.acks import LINGER_S, AckSender
 from raftcoord.objects.queue.client.backlog import Backlog
 from raftcoord.objects.queue.client.claim_handle import Claim, Source, claim_many
-from raftcoord.objects.queue.client.validity import call_on_loop
+from raftcoord.objects.queue.client.validity import ClaimState, call_on_loop
 from raftcoord.objects.queue.operations import CLAIMED_MAX
 from raftcoord.protocol.errors import CallTimeout, Code, QueueClosed, RaftcoordError, SessionLost
 
@@ -166,7 +166,8 @@ class ClaimLoop(Generic[T]):
         self._buffer.clear()
         return [*tasks, *self._acks.in_flight]
 
-    def _on_failed_ack(self, error: RaftcoordError) -> None:
+    def _on_failed_ack(self, state: ClaimState, error: RaftcoordError) -> None:
+        state.log_failed_release(error)
         if self._raises_failures:
             self._failure = self._failure or error
         elif isinstance(error, QueueClosed):
