@@ -158,11 +158,12 @@ def _check_opcodes() -> None:
     """Warn if `_is_with` cannot tell `with` from other lookups on this interpreter."""
     seen = []
 
-    def look_up(_: object) -> Callable[..., None]:
-        seen.append(_is_with(sys._getframe(1)))
-        return lambda *_: None
+    class Descriptor:  # not a property: Python 3.12 inlines those, which moves `f_lasti`
+        def __get__(self, block: object, kind: type | None = None) -> Callable[..., None]:
+            seen.append(_is_with(sys._getframe(1)))
+            return lambda *_: None
 
-    probe = type("Probe", (contextlib.nullcontext,), {"__exit__": property(look_up)})()
+    probe = type("Probe", (contextlib.nullcontext,), {"__exit__": Descriptor()})()
     with probe:
         _ = probe.__exit__, probe.__exit__(), hasattr(probe, "__exit__")
     if seen != [True, False, False, False]:

@@ -86,8 +86,9 @@ def test_missing_function_or_module_is_reported(caplog):
 
 @pytest.mark.parametrize("opcodes", [("CALL", "PRECALL"), ("LOAD_ATTR", "LOAD_METHOD"), ("",)])
 def test_changed_opcodes_are_reported(monkeypatch, caplog, opcodes):
-    interrupt_safe_exit._check_opcodes()
-    assert not caplog.records
+    for _ in range(100):  # until the interpreter has specialized the bytecode
+        interrupt_safe_exit._check_opcodes()
+    assert "library_changed" not in caplog.text
     monkeypatch.setattr(interrupt_safe_exit, "_ATTRIBUTE_OPCODES", opcodes)
     interrupt_safe_exit._check_opcodes()
     assert "library_changed" in caplog.text
