@@ -343,7 +343,7 @@ class Configuration:
         for name in bootstrap.missing_members:
             addresses = ", ".join(self.address_book.addresses_of(name, name)) or "no address"
             problem = self._transport.last_error(name) or "not connected yet"
-            missing.append(f"{name} ({addresses}): {problem}")
+            missing.append(f"{name} ({addresses}): {problem.removeprefix(f'{addresses}: ')}")
         return missing
 
     def _disconnect_reason(self, peer: str) -> str:

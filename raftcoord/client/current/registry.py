@@ -28,6 +28,7 @@ from raftcoord.client.addresses import (
     Addresses,
     Learned,
     address_from_environment,
+    is_address_required,
     namespace_from_environment,
     parse_addresses,
 )
@@ -211,9 +212,10 @@ class Registry(Generic[_C]):
         if address is None and self.fallback is not None:
             return self.fallback()
         if address is None:
+            local = ", which connects to `raftcoord up` or starts a private cluster"
             raise RuntimeError(
                 f"no client: pass client=, set {ADDRESS_ENVIRONMENT}=host:port,…, or first create "
-                f"{self._create_hint}, which connects to `raftcoord up` or starts a private cluster. "
+                f"{self._create_hint}{' with an address' if is_address_required() else local}. "
                 f"{self._other_kind_hint}{_PYTEST_HINT if 'pytest' in sys.modules else ''}"
             )
         if inherited is not None:

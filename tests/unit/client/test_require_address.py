@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 
@@ -45,6 +47,12 @@ def test_require_address_accepts_configured_address(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("RAFTCOORD_ADDRESS", CONFIGURED)
     assert Client(require_address=True, set_as_default=False).address == CONFIGURED
     assert _default_address() == CONFIGURED
+
+
+def test_no_client_error_suggests_no_forbidden_local_cluster() -> None:
+    program = "import raftcoord; raftcoord.Variable('v')"
+    stderr = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
+    assert "first create a Client() with an address." in stderr
 
 
 def test_celery_and_dramatiq_honor_require_address_variable() -> None:

@@ -277,7 +277,7 @@ async def test_bootstrap_status_names_missing_peer_and_connection_error() -> Non
             await running[name].start()
         await until(lambda: len(running["a"].engine.status().missing) == 1)
         await until(lambda: "Connect" in running["a"].engine.status().missing[0])
-        assert running["a"].engine.status().missing[0].startswith(f"c ({running['c'].address}): ")
+        assert running["a"].engine.status().missing[0].startswith(f"c ({running['c'].address}): Connect")
 
 
 @pytest.mark.parametrize("newcomers", ["d", "de", "def"])
