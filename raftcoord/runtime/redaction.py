@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 _OWN_PACKAGE: Final = __name__.partition(".")[0]
+_PROBE_BYTES: Final = 64 << 20  # a thread's stack, plus what the failed call may have freed
 
 
 def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -21,11 +23,23 @@ def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
-    """Whether `error`, or any of its causes, is a MemoryError or ENOMEM."""
+    """Whether `error`, or any of its causes, is a MemoryError, ENOMEM, or a thread that got no stack."""
     return any(
-        isinstance(cause, MemoryError) or (isinstance(cause, OSError) and cause.errno == errno.ENOMEM)
+        isinstance(cause, MemoryError)
+        or (isinstance(cause, OSError) and cause.errno == errno.ENOMEM)
+        or _lacks_stack(cause)
         for cause in iter_causes(error)
     )
+
+
+def _lacks_stack(error: BaseException) -> bool:
+    """Whether a thread failed to start for lack of memory. A limit on threads raises the same error."""
+    if type(error) is RuntimeError and error.args == ("can't start new thread",):
+        try:
+            mmap.mmap(-1, _PROBE_BYTES).close()
+        except (MemoryError, OSError):
+            return True
+    return False
 
 
 def describe_error(error: BaseException) -> str:

@@ -24,6 +24,7 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, enc
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.runtime import RealDisk
 from raftcoord.server.health.quarantine import record_divergence
+from tests.support.scripts import run_script
 
 pytestmark = pytest.mark.slow
 
@@ -245,6 +246,24 @@ def test_replica_out_of_memory_exits_without_logging_or_losing_data(tmp_path: Pa
             == b"secret"
         )
         client.socket.close()
+
+
+def test_thread_that_cannot_start_counts_as_out_of_memory_only_if_memory_is_short() -> None:
+    script = """
+        import resource, threading, psutil
+        from raftcoord.runtime.redaction import is_out_of_memory
+
+        before = resource.getrlimit(resource.RLIMIT_AS)
+        threading.stack_size(8 << 20)
+        resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + (4 << 20), before[1]))
+        try:
+            threading.Thread().start()
+        except RuntimeError as error:
+            print(is_out_of_memory(error), is_out_of_memory(RuntimeError("other")))
+            resource.setrlimit(resource.RLIMIT_AS, before)
+            print(is_out_of_memory(error))  # a limit on threads raises the same error
+        """
+    assert run_script(script) == "True False\nFalse\n"
 
 
 def test_replica_serves_with_idle_connections_up_to_limit_and_rejects_more(tmp_path: Path) -> None:
