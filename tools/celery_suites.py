@@ -42,6 +42,9 @@ REASONS: Final = {
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
         "It publishes a property that is not JSON-serializable. Celery expects it to fail on Redis too."
     ),
+    "test_task_replacement::test_replaced_task_nesting_level_0": (
+        "It clears its flag after `delay` returns, so it fails if the worker receives the task before that."
+    ),
     "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis too (#6437).",
     "test_backend_leak_in_fixture_teardown::test_fixture_teardown_releases_backend_connections": _IN_REDIS,
     "test_chord::test_chord_on_error": _IN_REDIS,
