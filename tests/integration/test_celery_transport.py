@@ -111,7 +111,7 @@ def test_refused_ack_warns_only_if_message_is_redelivered(connection, store, cap
         caplog.set_level("INFO")
         for message in messages:
             message.ack()
-    eventually(lambda: sum("queues/late" in text for text in caplog.messages) == count)
+    assert eventually(lambda: sum("queues/late" in text for text in caplog.messages) == count)
     levels = {record.levelname for record in caplog.records if "queues/late" in record.getMessage()}
     assert levels == {"INFO" if is_deleted else "WARNING"}
 

@@ -88,7 +88,7 @@ def test_missing_function_or_module_is_reported(caplog):
 def test_changed_opcodes_are_reported(monkeypatch, caplog, opcodes):
     for _ in range(100):  # until the interpreter has specialized the bytecode
         interrupt_safe_exit._check_opcodes()
-    assert "library_changed" not in caplog.text
+    assert not caplog.records
     monkeypatch.setattr(interrupt_safe_exit, "_ATTRIBUTE_OPCODES", opcodes)
     interrupt_safe_exit._check_opcodes()
     assert "library_changed" in caplog.text
