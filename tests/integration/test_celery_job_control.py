@@ -297,8 +297,11 @@ def test_celery_worker_discards_revoked_delayed_task_whose_id_it_evicts(shop, tm
 def test_celery_revoke_of_delayed_task_respects_destination(shop, tmp_path):
     with worker(shop, tmp_path, "-Psolo", REPORTS_REVOKED="1"):
         assert eventually(lambda: shop.control.ping(["w@test"]))
+        queue_of(shop).pause()  # a task that overtakes its command waits in the worker until it is due
         for node, countdown in (("w@test", 3600), ("other@test", 2)):
             shop.control.revoke(shop.send_task("do", [node], countdown=countdown).id, destination=[node])
+        assert eventually(lambda: (shop.control.inspect(["w@test"]).revoked() or {}).get("w@test"))
+        queue_of(shop).resume()
         assert eventually(lambda: len(runs_in(tmp_path)) == 2)
     assert sorted(runs_in(tmp_path)) == ["other@test", "revoked:w@test:False"]
 
