@@ -62,7 +62,7 @@ def api(request: pytest.FixtureRequest, client: Client) -> Api:
 
 
 def assert_logged(caplog: pytest.LogCaptureFixture, fields: str) -> None:
-    eventually(lambda: f"invalid_value {fields} error=WrongType" in caplog.messages)
+    assert eventually(lambda: f"invalid_value {fields} error=WrongType" in caplog.messages)
     assert SECRET not in caplog.text
 
 
