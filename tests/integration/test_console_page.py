@@ -120,10 +120,15 @@ def text_of(selector: str) -> str:
     return f"document.querySelector({json.dumps(selector)}).innerText"
 
 
+def element_with_text(selector: str, text: str) -> str:
+    """Return a JavaScript expression for the first visible element with this text."""
+    found = f"[...document.querySelectorAll({json.dumps(selector)})]"
+    return f"{found}.find((one) => one.checkVisibility() && one.innerText === {json.dumps(text)})"
+
+
 def click(browser: Browser, selector: str, text: str) -> None:
     """Wait for a visible element with this text, and click it."""
-    found = f"[...document.querySelectorAll({json.dumps(selector)})]"
-    match = f"{found}.find((one) => one.checkVisibility() && one.innerText === {json.dumps(text)})"
+    match = element_with_text(selector, text)
     browser.until(match)
     browser.run(f"{match}.click()")
 
@@ -226,6 +231,8 @@ def test_web_ui_sparklines_show_history_with_gap_for_outage(tmp_path: Path) -> N
         browser.until(f"{labels_of('#queues')}.includes('7 to 12, now 12')")
         assert "No consumers" in browser.run(text_of("#queues"))
         show_view(browser, "Overview")
+        # A write counts only after the page's first sample.
+        browser.until(f"/writes\\/s. in the last 1 min: [0-9]/.test({labels_of('#health')})")
         jobs.put_many(range(5))
         browser.until(f"/writes\\/s. in the last 1 min: 0 to [0-9.]*[1-9]/.test({labels_of('#health')})")
         browser.until(f"/latency .mean. in the last 1 min: [0-9]/.test({labels_of('#health')})")
@@ -411,7 +418,8 @@ def test_web_ui_leads_from_stall_banner_to_take_back_and_names_full_prefix(tmp_p
                 time.sleep(1)
             click(browser, "#stalled button", "Show the items")
             assert browser.run(text_of("#health .verdict")) == "Cluster healthy"
-            browser.until(f"/Take back.*Requeue|Requeue.*Take back/s.test({text_of('#queue')})")
+            for label in ("Take back", "Requeue"):  # separate requests load them
+                browser.until(element_with_text("#queue button", label))
             main_actions = "[...document.querySelectorAll('#queue .primary')].map((one) => one.innerText)"
             assert browser.run(main_actions) == ["Take back"]
 
