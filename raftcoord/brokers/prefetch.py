@@ -141,6 +141,7 @@ class Prefetcher:
         self._acks = AckSender(self._on_failed_ack, self._forget)
         self._prefetch = 0
         self._failure: RaftcoordError | None = None
+        self._isolating: set[asyncio.Task[None]] = set()  # the requeues of a suspect's batch (invariant 6)
         # The remaining attributes are used only on the loop thread.
         self._held: dict[ClaimState, Claim] = {}
         self._suspect: ClaimState | None = None  # invariant 6
@@ -172,7 +173,7 @@ class Prefetcher:
         _on_loop(self._has_room.set)
 
     def take(self) -> Claim | None:
-        """Return the next buffered message, or None if the buffer is empty.
+        """Return the next buffered message, or None if no message is ready.
 
         Raises:
             RaftcoordError: the cluster rejected a background call. Each failure is raised once.
@@ -180,6 +181,9 @@ class Prefetcher:
         if self._failure is not None:
             failure, self._failure = self._failure, None
             raise failure
+        # Check the buffer first: the loop thread fills `_isolating` before it buffers a suspect.
+        if not self._buffered or self._isolating:
+            return None
         try:
             claim = self._buffered.popleft()
         except IndexError:
@@ -269,12 +273,20 @@ class Prefetcher:
         """Return the claims before the first suspect, or that suspect alone. Requeue the others uncounted.
 
         The cluster has already done this, unless the queue allows more deliveries than `deliveries_max`.
+        `take` returns nothing until the requeues finish, because an earlier crash would count the deliveries.
         """
         count = next((index for index, claim in enumerate(claims) if self._is_suspect(claim)), len(claims))
         self._suspect = None if count else claims[0]._holdings
         for claim in claims[count or 1 :]:
-            self._start_settling(claim, requeue_claim)
+            if (task := self._start_settling(claim, requeue_claim)) is not None:
+                self._isolating.add(task)
+                task.add_done_callback(self._on_requeued)
         return claims[: count or 1]
+
+    def _on_requeued(self, task: asyncio.Task[None]) -> None:
+        self._isolating.discard(task)
+        if not self._isolating:
+            self._wake()
 
     def _free_slots(self) -> int:
         if self._pause is not None or self._suspect in self._held:
