@@ -36,7 +36,7 @@ def _lacks_stack(error: BaseException) -> bool:
     """Whether a thread failed to start for lack of memory. A limit on threads raises the same error."""
     if type(error) is RuntimeError and error.args == ("can't start new thread",):
         try:
-            mmap.mmap(-1, _PROBE_BYTES).close()
+            mmap.mmap(-1, _PROBE_BYTES, access=mmap.ACCESS_COPY).close()  # RLIMIT_DATA ignores shared maps
         except (MemoryError, OSError):
             return True
     return False

@@ -95,8 +95,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for warning in loaded.warnings:
         logger.warning("config_warning text=%r", warning)
     certificate.log_startup_warnings()
-    if parsed.lifeline is not None:
-        _watch_lifeline(parsed.lifeline)
     restrict_file_modes(config.data_dir)
     configure_audit_log(config.data_dir)
     fd_budget = raise_file_limit(config.limits.connections_max)
@@ -107,6 +105,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _make_server, config, fd_budget, count_from, ends_with_owner=parsed.lifeline is not None
     )
     try:
+        if parsed.lifeline is not None:
+            _watch_lifeline(parsed.lifeline)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(_run(config, make_server))
     except Exception as error:

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -35,7 +36,14 @@ NAME, VALUE = pack_name("name"), pack_value("value")
 class Process:
     """A single-replica cluster in its own process."""
 
-    def __init__(self, directory: Path, *flags: str, pass_fds: Sequence[int] = (), listen: str = "") -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *flags: str,
+        pass_fds: Sequence[int] = (),
+        listen: str = "",
+        program: Sequence[str] = ("-m", "raftcoord.server"),
+    ) -> None:
         self._ports = reserve([0, 0])  # keeps other processes from taking them
         own, peer = (port.address for port in self._ports)
         self.address = listen or own
@@ -43,8 +51,7 @@ class Process:
             [
                 *(
                     sys.executable,
-                    "-m",
-                    "raftcoord.server",
+                    *program,
                     "--name",
                     "r1",
                     "--data-dir",
@@ -248,22 +255,39 @@ def test_replica_out_of_memory_exits_without_logging_or_losing_data(tmp_path: Pa
         client.socket.close()
 
 
-def test_thread_that_cannot_start_counts_as_out_of_memory_only_if_memory_is_short() -> None:
-    script = """
+@pytest.mark.parametrize(("limit", "usage"), [("RLIMIT_AS", "vms"), ("RLIMIT_DATA", "data")])
+def test_thread_that_cannot_start_counts_as_out_of_memory_only_if_memory_is_short(limit, usage) -> None:
+    script = f"""
         import resource, threading, psutil
         from raftcoord.runtime.redaction import is_out_of_memory
 
-        before = resource.getrlimit(resource.RLIMIT_AS)
+        before = resource.getrlimit(resource.{limit})
         threading.stack_size(8 << 20)
-        resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + (4 << 20), before[1]))
+        resource.setrlimit(resource.{limit}, (psutil.Process().memory_info().{usage} + (4 << 20), before[1]))
         try:
             threading.Thread().start()
         except RuntimeError as error:
             print(is_out_of_memory(error), is_out_of_memory(RuntimeError("other")))
-            resource.setrlimit(resource.RLIMIT_AS, before)
+            resource.setrlimit(resource.{limit}, before)
             print(is_out_of_memory(error))  # a limit on threads raises the same error
         """
     assert run_script(script) == "True False\nFalse\n"
+
+
+def test_replica_without_memory_for_lifeline_thread_says_so(tmp_path: Path) -> None:
+    script = """
+        import resource, sys, threading, psutil
+        from raftcoord.server.__main__ import main
+
+        threading.stack_size(48 << 20)
+        resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + (32 << 20),) * 2)
+        sys.exit(main())
+        """
+    replica = Process(tmp_path, "--lifeline", "0", program=("-c", textwrap.dedent(script)))
+    code, errors = replica.finish()
+    assert code == 1
+    assert "this replica is out of memory" in errors
+    assert "Traceback" not in errors
 
 
 def test_replica_serves_with_idle_connections_up_to_limit_and_rejects_more(tmp_path: Path) -> None:
