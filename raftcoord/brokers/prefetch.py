@@ -28,6 +28,7 @@ from typing import Any, Final
 from raftcoord import Client, Queue, aio
 from raftcoord.client import forking
 from raftcoord.client.background import BackgroundRetry
+from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.client.acks import AckSender
 from raftcoord.objects.queue.client.backlog import Backlog
@@ -73,6 +74,11 @@ async def requeue_claim(claim: Claim) -> None:
     A message that never left the buffer does not count a delivery, so it is not marked as redelivered.
     """
     await claim._requeue()
+
+
+async def _unclaim(claim: Claim) -> None:
+    """Requeue a message uncounted, and wait for the outcome even through an outage."""
+    await claim._end(lambda fence: claim._holdings.uncounted_requeue(), SESSION_BOUND_TIMEOUT_S)
 
 
 async def reject_claim(claim: Claim) -> None:
@@ -278,7 +284,7 @@ class Prefetcher:
         count = next((index for index, claim in enumerate(claims) if self._is_suspect(claim)), len(claims))
         self._suspect = None if count else claims[0]._holdings
         for claim in claims[count or 1 :]:
-            if (task := self._start_settling(claim, requeue_claim)) is not None:
+            if (task := self._start_settling(claim, _unclaim)) is not None:
                 self._isolating.add(task)
                 task.add_done_callback(self._on_requeued)
         return claims[: count or 1]
