@@ -157,6 +157,27 @@ def _is_marked(files: Files) -> bool:
     return synced_batch(files) == max((batch.number for batch in batches(files)), default=-1)
 
 
+def _record_directories(deployment: Deployment, sites: Mapping[str, Site]) -> None:
+    """Ensure that a new cluster's log has every data directory path, which an automatic rejoin requires.
+
+    A 0.2.0 leader that is idle when the cluster version is set logs them only when a peer next connects.
+    """
+
+    def is_recorded() -> bool:
+        log = b"".join(batch.body for batch in batches(_stable(deployment, leader)))
+        return all(site.config.data_dir.encode() in log for site in sites.values())
+
+    deployment.wait_until(
+        lambda: all(deployment.status(name).get("cluster_version", 0) > 1 for name in sites)
+    )
+    leader = deployment.settle()
+    if not eventually(is_recorded, within_s=2):
+        follower = next(name for name in sites if name != leader)
+        deployment.kill(follower)
+        deployment.start(follower)
+        deployment.wait_until(is_recorded)
+
+
 @functools.cache
 def idle(release: str) -> State:
     """The release was killed while idle, with a snapshot and a log that goes on after it."""
@@ -164,6 +185,8 @@ def idle(release: str) -> State:
     with deployed(release, sites) as deployment:
         for name in sites:
             deployment.start(name)
+        if release == "0.2.0":
+            _record_directories(deployment, sites)
         leader = deployment.settle()
         victim, stale = (name for name in sites if name != leader)
         for count in (110, 20, 1):
