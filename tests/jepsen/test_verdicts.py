@@ -118,17 +118,28 @@ class TestVerdict:
                 event["client"] = "2:aio"
         assert history.judged("register") == verdict
 
-    def test_jepsen_outage_measurement_ends_at_next_fault_or_time_limit(self) -> None:
+    @pytest.mark.parametrize(
+        ("successes", "outages"),
+        [
+            pytest.param((1.0, 2.9, 3.5, 5.0, 9.0), [1.9, 1.5], id="from the last success to the time limit"),
+            pytest.param((1.9, 6.0), [4.1, 4.1], id="one gap spans both faults"),
+            pytest.param((1.9, 2.2, 2.6, 3.9, 6.4), [1.3, 2.5], id="each fault has its own gap"),
+            pytest.param((), [6.5, 6.5], id="no call succeeds"),
+        ],
+    )
+    def test_jepsen_outage_is_whole_gap_between_successes(
+        self, successes: tuple[float, ...], outages: list[float]
+    ) -> None:
         history = History()
-        for at in (1.0, 2.9, 3.5, 5.0, 9.0):
+        for at in successes:
             history.call("read", None, kind="ok", at=(at, at), key=f"x{at}")
         for begin in (2.0, 4.0):
             fault = {"process": NEMESIS, "type": "info", "f": "kill: leader"}
             history.events.append({**fault, "value": "begins", "time": int(begin * S)})
             history.events.append({**fault, "value": "n1", "time": int((begin + 0.5) * S)})
         events = sorted(history.events, key=lambda event: event["time"])
-        outages = [fault.outage_s for fault in check_history("register", events, time_limit_s=6.5).faults]
-        assert outages == [pytest.approx(0.9), pytest.approx(1.5)]
+        faults = check_history("register", events, time_limit_s=6.5).faults
+        assert [fault.outage_s for fault in faults] == pytest.approx(outages)
 
     def test_jepsen_checks_ten_thousand_calls_within_time_limit(self) -> None:
         history = History()
