@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -22,6 +23,7 @@ from jepsen_tests.nemesis.operator import (
 )
 from jepsen_tests.releases import EARLIER, unpack
 from jepsen_tests.settings import REPLICAS
+from raftcoord.protocol.versions import THIS_RELEASE
 
 _FIRST, *_LATER = EARLIER
 
@@ -57,12 +59,23 @@ async def _upgrade_through_releases(context: FaultContext) -> str:
             if replica.launch.code != release.code or replica.launch.options != cluster.options:
                 await _install(replica, release)
         await wait_for_stable_membership(cluster)
-        versions.append(await retry_command(cluster, "upgrade"))
+        versions.append(await _finalize(cluster))
         await verify(cluster)
         await wait_until(lambda: _have_same_members(cluster), "all replicas agree on the membership")
-    if len(set(versions)) < len(versions):
-        raise InvariantViolated(f"the cluster version did not increase with each release: {versions}")
-    return " ".join(versions)
+    # The current code may share the cluster version of the last published release.
+    *published, current, future = versions
+    if (
+        published != sorted(set(published))
+        or not published[-1] <= current == THIS_RELEASE.max_version < future
+    ):
+        raise InvariantViolated(f"the cluster version did not follow the releases: {versions}")
+    return f"the cluster went through versions {', '.join(map(str, versions))}"
+
+
+async def _finalize(cluster: Cluster) -> int:
+    """Finalize the upgrade, and return the cluster version."""
+    text = await retry_command(cluster, "upgrade")
+    return int(re.findall(r"at version (\d+)", text)[0])
 
 
 async def _install(replica: Replica, release: Release) -> None:

@@ -24,6 +24,7 @@ from jepsen_tests.snapshots import compare_states
 from raftcoord import aio
 from raftcoord.admin.admin import Admin, Comparison
 from raftcoord.local.lifeline import Lifeline
+from raftcoord.protocol.versions import THIS_RELEASE
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +62,9 @@ def test_cluster_survives_upgrade_through_all_releases_and_disk_rollback(tmp_pat
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
     versions, directory = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
-    assert versions.count("The cluster is now at version") == len(EARLIER) + 1
+    current = THIS_RELEASE.max_version
+    assert "versions 2, 3, 4, 5, 6, 7, " in versions
+    assert versions.endswith(f"{current}, {current + 1}")
     assert "was rolled back, and rejoined" in directory
 
 
