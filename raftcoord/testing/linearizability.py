@@ -74,7 +74,10 @@ class Operation:
             )
         if self.output is UNKNOWN and self.return_at != math.inf:
             # It may take effect long after its client gave up, so a return time would cause false violations.
-            raise ValueError("an operation with an unknown outcome must have return_at=math.inf")
+            raise ValueError(
+                "an operation with an unknown outcome must have return_at=math.inf: "
+                "omit return_at, or pass output=None if the call succeeded and returned nothing"
+            )
 
     def __str__(self) -> str:
         ends = "never" if self.return_at == math.inf else self.return_at
@@ -102,10 +105,16 @@ class Verdict(Enum):
     NOT_LINEARIZABLE = "not linearizable"
     UNDECIDED = "undecided"
 
+    def __bool__(self) -> bool:
+        return self is Verdict.LINEARIZABLE
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
     """A verdict, with the evidence for it.
+
+    A result is true only if the history is linearizable and has a completed operation. A history without one
+    is trivially linearizable, but proves nothing.
 
     Args:
         longest: the explored linearization that contains the most completed operations.
@@ -123,15 +132,26 @@ class Result:
     operations_count: int
     steps: int
 
+    def __bool__(self) -> bool:
+        return self.verdict is Verdict.LINEARIZABLE and bool(self.longest)
+
+    def __repr__(self) -> str:
+        return f"<Result: {self._summary()}; see explain()>"
+
+    def _summary(self) -> str:
+        if self.verdict is Verdict.LINEARIZABLE and not self.longest:
+            return f"nothing to check: no operation completed ({self.operations_count} recorded)"
+        return (
+            f"{self.verdict.value}: {len(self.longest)} of {self.operations_count} operations linearized "
+            f"in {self.steps} steps"
+        )
+
     def explain(self) -> str:
         """Return a short report of the longest linearization, and the operations that could not follow it."""
-        placed_count = len(self.longest)
-        lines = [
-            f"{self.verdict.value}: {placed_count} of {self.operations_count} operations linearized "
-            f"in {self.steps} steps",
-            "longest linearization:",
-        ]
-        hidden_count = max(0, placed_count - EXPLAINED_OPERATIONS_MAX)
+        if not self.longest and not self.blocked:
+            return self._summary()
+        lines = [self._summary(), "longest linearization:"]
+        hidden_count = max(0, len(self.longest) - EXPLAINED_OPERATIONS_MAX)
         if hidden_count:
             lines.append(f"  ... {hidden_count} operations")
         shown = self.longest[hidden_count:]
@@ -145,6 +165,8 @@ class Result:
             lines += [f"  - {operation}" for operation in self.blocked[:EXPLAINED_OPERATIONS_MAX]]
             more_count = len(self.blocked) - EXPLAINED_OPERATIONS_MAX
             lines += [f"  ... {more_count} more"] if more_count > 0 else []
+        if self.verdict is Verdict.UNDECIDED:
+            lines.append("the search reached steps_max: raise it, or record fewer concurrent operations")
         return "\n".join(lines)
 
 
@@ -157,7 +179,11 @@ def check(model: Model, operations: Iterable[Operation], *, steps_max: int = STE
         steps_max: the maximum number of attempts to linearize an operation.
     """
     search = _Search(model, tuple(operations), steps_max)
-    verdict = search.run()
+    try:
+        verdict = search.run()
+    except TypeError as error:
+        error.add_note("A model's states must be hashable, and its step() must return a list of states.")
+        raise
     return search.result(verdict)
 
 

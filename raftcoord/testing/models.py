@@ -1,11 +1,11 @@
-"""Sequential models of variables, locks, events and latches for the `linearizability` checker.
+"""Sequential models of registers, variables, locks, events and latches for the `linearizability` checker.
 
 The queue model is in `queue_model`. The models follow the objects' documented behaviour. They must not use
 the state machine's code, or they would share its bugs.
 
-Inputs are dataclasses named after the calls. Values must be hashable and equal to themselves; as usual in
-Python, 1, 1.0 and True are equal. Leave a call out of the history if its error guarantees that it had no
-effect.
+Inputs are dataclasses named after the calls. Values must be equal to themselves and, except in a `Register`,
+hashable; as usual in Python, 1, 1.0 and True are equal. Leave a call out of the history if its error
+guarantees that it had no effect.
 
 Invariants:
   1. A model never rejects a valid response. It over-approximates what it does not know: a revision or fencing
@@ -194,6 +194,55 @@ _REGISTER_STEPS: Final[_Steps] = {
     Delete: _delete,
     Take: _take,
 }
+
+
+# Plain registers, for any store.
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """Read a register. The output is its value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """Write a register. Any output other than UNKNOWN means success."""
+
+    value: Any
+
+
+@dataclass(frozen=True, slots=True)
+class _Value:
+    """The state of a `Register`. It is hashable even if the value is a list or dict."""
+
+    value: Any
+
+    def __hash__(self) -> int:
+        return hash(self.value) if isinstance(self.value, int | str | bytes) else 0
+
+    def __repr__(self) -> str:
+        return repr(self.value)
+
+
+class Register:
+    """The model of one value, which starts as `initial`. Inputs are `Read`, `Write` and `CompareAndSet`."""
+
+    def __init__(self, initial: Any = None) -> None:
+        self._initial = initial
+
+    def initial(self) -> Hashable:
+        return _Value(self._initial)
+
+    def step(self, state: Any, operation_input: Any, output: Any) -> Iterable[Hashable]:
+        match operation_input:
+            case Read():
+                return (state,) if output is UNKNOWN or output == state.value else ()
+            case Write(value):
+                return (_Value(value),)
+            case CompareAndSet(expected, value):
+                holds = state.value == expected
+                return (_Value(value) if holds else state,) if output in (UNKNOWN, holds) else ()
+        raise ValueError(f"Register cannot check {operation_input!r}: record Read(), Write or CompareAndSet")
 
 
 # Locks.

@@ -153,7 +153,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "__init__ pytest_plugin environment",
         "chaos",
         "raft_checks",
-        "linearizability models queue_model",
+        "linearizability models queue_model recorder",
         "world",
     ),
 }

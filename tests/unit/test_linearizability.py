@@ -32,12 +32,15 @@ from raftcoord.testing.models import (
     GetNow,
     GetVersioned,
     LockModel,
+    Read,
+    Register,
     RegisterModel,
     RegisterState,
     Release,
     SessionEnd,
     Set,
     TryAcquire,
+    Write,
 )
 from raftcoord.testing.queue_model import (
     Drain,
@@ -107,6 +110,12 @@ class KvModel:
         return (value if function == "put" else state + value,)
 
 
+def register_input(function: str, value: str) -> Read | Write | CompareAndSet:
+    if function == "cas":
+        return CompareAndSet(*value.strip("[]").split())
+    return Read() if function == "read" else Write(value)
+
+
 def recorded(name: str) -> list[list[Operation]]:
     """Read a history, one list of operations for each key."""
     pattern = LINE_PATTERNS[name.partition("/")[0]]
@@ -139,6 +148,12 @@ def test_linearizability_checker_matches_known_verdicts_of_recorded_histories(na
     assert all(result.verdict is not Verdict.UNDECIDED for result in results)
     is_valid = all(result.verdict is Verdict.LINEARIZABLE for result in results)
     assert is_valid == (VERDICTS[name] == "valid")
+    if name.startswith("etcd"):
+        history = [
+            replace(operation, input=register_input(*operation.input)) for operation in recorded(name)[0]
+        ]
+        result = check(Register("nil"), history, steps_max=20_000)
+        assert (bool(result), result.verdict) == (is_valid, results[0].verdict)
 
 
 @needs_histories
