@@ -59,6 +59,10 @@ class FencedLockLost(LockLost):
     def was_sent(self) -> bool:
         return self.applied != "no"
 
+    @was_sent.setter
+    def was_sent(self, was_sent: bool) -> None:  # pickles of release 0.6.0 set this attribute
+        self.applied = "unknown" if was_sent else "no"
+
 
 class Fence:
     """Ties writes to one hold. It is pending until `enforce`, and then in force until `lift`.

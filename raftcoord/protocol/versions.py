@@ -16,8 +16,8 @@ How to change anything that replicas share:
   6. Widening a bound needs a new version, because an older release stops at an entry beyond its own bound.
      Put the new bound on the field, and have the leader enforce the old bound until the version is raised
      (`requests.version_needed`). Never narrow a bound, because replicas replay old entries.
-  7. The state machine's own limits, such as `SESSIONS_MAX` and `WAITERS_PER_OBJECT_MAX`, affect results. To
-     raise or lower one, follow step 3.
+  7. The state machine's own limits, such as `SESSIONS_MAX`, and its budgets, such as `SERVED_PER_BATCH_MAX`,
+     affect results. To raise or lower one, follow step 3.
   8. Files in the data directory and peer messages have their own format versions. After a change, a release
      must read both formats, and write the old format until the cluster version is raised.
 

@@ -26,6 +26,7 @@ MODULES: Final = {  # with their public names; None means `__all__`
     "raftcoord.dask": None,
     "raftcoord.celery": None,
     "raftcoord.dramatiq": None,
+    "raftcoord.testing": None,
     "raftcoord.local.local_cluster": ["LocalCluster"],
 }
 # The documented methods of the `raftcoord_chaos` fixture and of its table.
@@ -228,7 +229,7 @@ def surface() -> dict[str, Any]:
     facts |= dict(client_facts(facts))
     for path, names in MODULES.items():
         if module := optional_module(path):
-            for name in names or module.__all__:
+            for name in names or getattr(module, "__all__", ()):
                 facts.update(python_facts(f"{path}.{name}", getattr(module, name)))
     if errors := optional_module("raftcoord.http_api.errors"):
         facts |= {f"http error {code}": status for code, (status, _) in errors.ERROR_CODES.items()}

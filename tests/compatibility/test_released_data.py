@@ -12,6 +12,7 @@ import sys
 import msgspec
 import pytest
 
+import raftcoord
 from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT
 from raftcoord import Client, LocalCluster, Lock, Queue, Sub, Variable
 from raftcoord.backup.backup_file import open_backup
@@ -129,3 +130,22 @@ def check_pickles():
         elif "name" in HANDLES.get(path.partition(":")[2], ()):
             assert loaded.name == NAME, path
     assert pickle.loads(pickles["raftcoord:Variable"]).get(timeout=60) == VALUE
+
+
+@pytest.mark.parametrize("release", [*PUBLISHED, pytest.param(CURRENT, marks=pytest.mark.slow)])
+def test_errors_load_as_calls_raised_them(release):
+    if release == CURRENT:
+        errors = msgspec.msgpack.decode(run_recorder(ROOT, "errors.msgpack.xz"))
+    else:
+        errors = read_packed(release, "errors")
+    assert "write after the session ended" in errors
+    for call, recorded in errors.items():
+        error = pickle.loads(recorded["pickle"])
+        assert all(isinstance(error, getattr(raftcoord, base)) for base in recorded["bases"]), call
+        assert str(error) == recorded["text"], call
+        assert {name: repr(getattr(error, name)) for name in recorded["attributes"]} == recorded["attributes"]
+
+
+def test_unsent_fenced_write_of_0_6_0_is_not_applied():
+    recorded = read_packed("0.6.0", "errors")["write after the session ended"]
+    assert pickle.loads(recorded["pickle"]).applied == "no"

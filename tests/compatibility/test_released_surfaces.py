@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from jepsen_tests.releases import PUBLISHED
+from tests.compatibility import replica_contract
 from tests.compatibility.cli_contract import SCRIPT, TOKEN_SCRIPT, printed_keys
 from tests.compatibility.client_signatures import go_signatures, signatures, typescript_signatures
 from tests.compatibility.public_surface import (
@@ -17,7 +18,7 @@ from tests.compatibility.public_surface import (
     python_facts,
     typescript_facts,
 )
-from tests.compatibility.record_release import run_recorder
+from tests.compatibility.record_release import releases_with, run_recorder
 from tests.compatibility.release_records import ACCEPTED, breaks, matches, read_facts
 
 
@@ -28,7 +29,8 @@ def current():
 
 
 def assert_unchanged(record, current):
-    if found := [line for each in PUBLISHED for line in breaks(each, read_facts(each, record), current)]:
+    releases = releases_with(f"{record}.json")
+    if found := [line for each in releases for line in breaks(each, read_facts(each, record), current)]:
         pytest.fail("\n".join([*found, 'See "Compatibility" in CONTRIBUTING.md.']), pytrace=False)
 
 
@@ -38,6 +40,10 @@ def test_released_surface_is_unchanged(current):
 
 def test_released_client_signatures_are_unchanged():
     assert_unchanged("signatures", signatures())
+
+
+def test_released_requests_files_choices_labels_and_status_keys_are_unchanged():
+    assert_unchanged("replica", replica_contract.contract())
 
 
 @pytest.mark.slow
