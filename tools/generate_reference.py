@@ -39,7 +39,7 @@ from raftcoord.http_api.openapi import document_text
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, kind_of
 from raftcoord.protocol.requests import tag_of
 from raftcoord.protocol.sessions import InSession
 from raftcoord.runtime import Runtime
@@ -168,7 +168,7 @@ def operations() -> str:
     lines = []
     for module, members in groups.items():
         _, _, rules = cleandoc(importlib.import_module(module).__doc__ or "").partition("\n\n")
-        name = module.split(".")[-2 if ".objects." in module else -1]
+        name = kind_of(members[0]) if ".objects." in module else module.rpartition(".")[2]
         lines += [
             f"### Operations: {name}",
             rules,

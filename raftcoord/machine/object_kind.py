@@ -78,12 +78,14 @@ class ObjectKind(ABC, Generic[_Object]):
     object's size with `Context.grow`. Waiters are accounted for automatically.
 
     Attributes:
+        name: the first word of its operations' labels, and the name of its package.
         tag: the kind's name in snapshots and counts.
         has_objects: False for a kind that has only operations.
         wakes_all_waiters: whether one change in a transaction can wake all of an object's waiters.
         overhead_bytes: what `add` adds to `Context.overhead_bytes` for each object. `decode` must add it too.
     """
 
+    name: ClassVar[str]
     tag: ClassVar[str]
     has_objects: ClassVar[bool] = True
     wakes_all_waiters: ClassVar[bool] = False

@@ -203,3 +203,8 @@ def without_waiting(operation: Operation[ResultT]) -> Operation[ResultT]:
 def name_of(operation: type[Operation[Any]]) -> str:
     """Return the public name of an operation, such as "variable_compare_and_set"."""
     return operation.label
+
+
+def kind_of(operation: type[Operation[Any]]) -> str:
+    """Return the kind that an operation's label declares, such as "variable" or "session"."""
+    return operation.label.partition("_")[0]

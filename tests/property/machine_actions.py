@@ -19,7 +19,7 @@ from hypothesis.strategies import SearchStrategy
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim, ClaimMany, Place
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, kind_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
@@ -32,7 +32,6 @@ from tests.support.random_operations import (
     Template,
     any_operation,
     filled_in,
-    kind_of,
     weighted,
 )
 

@@ -23,11 +23,23 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from msgspec import structs
 
 from raftcoord.machine import Applied, Machine, serving
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import ALL, PAGE_ITEMS_MAX, Configure, Get, ItemsPlaced, Place, Resume
+from raftcoord.objects.queue.operations import (
+    ALL,
+    PAGE_ITEMS_MAX,
+    Close,
+    Configure,
+    Get,
+    ItemsPlaced,
+    Place,
+    Put,
+    Resume,
+)
 from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX
+from raftcoord.objects.queue.replica import state as queue_state
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.cluster import RaiseVersion
@@ -63,6 +75,8 @@ pytestmark = pytest.mark.slow
 
 QUEUE_NAMES = [b"a", b"b"]
 READ_EVERY = 4  # reads dominate the run time, so only a quarter of them run after each step
+# Over a third of the operations are the queue's, and one run applies only about three quarters of them.
+QUEUE_SEEDS = range(FOCUSES.index(("queue",)), 8 * len(FOCUSES), len(FOCUSES))
 
 
 class Comparison:
@@ -177,7 +191,7 @@ class Comparison:
         self._reads_show_what_the_model_holds(questions())
         queues = self.model.of(Queues)
         everyone = list(self.model.sessions)
-        taken = [one for one in queues.deliveries if one.queue in queues.table.values()]
+        taken = queues.deliveries  # a loan from a closed queue must turn up in `dropped`
         there = Counter(value for queue in queues.table.values() for value in queue.values)
         there.update(item.value for one in taken for item in one.items)
         there.subtract(
@@ -234,7 +248,7 @@ def test_state_machine_matches_reference_model(focus: Focus) -> None:
     )
 
 
-@pytest.mark.parametrize("seed", range(examples(10) * len(FOCUSES)))
+@pytest.mark.parametrize("seed", sorted({*range(examples(10) * len(FOCUSES)), *QUEUE_SEEDS}))
 def test_state_machine_matches_reference_model_in_long_runs(seed: int) -> None:
     """Hypothesis favors short, simple runs. This finds bugs that need many sessions and a long history."""
     rng = random.Random(seed)
@@ -281,7 +295,7 @@ def test_full_store_never_grows_from_accepted_operations(seed: int) -> None:
         data_bytes = left_bytes
 
 
-@pytest.mark.parametrize("seed", range(examples(4) * len(FOCUSES)))
+@pytest.mark.parametrize("seed", sorted({*range(examples(4) * len(FOCUSES)), *QUEUE_SEEDS}))
 def test_deferred_serving_matches_reference_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(serving, "SERVED_PER_BATCH_MAX", rng.choice([0, 0, 1, 2]))
@@ -294,6 +308,24 @@ def test_deferred_serving_matches_reference_model(seed: int, monkeypatch: pytest
         both.step(Pass(0))
     monkeypatch.undo()
     both.finish()
+
+
+def test_loan_from_closed_queue_is_dropped_with_its_session() -> None:
+    both = Comparison()
+    for operation in (Put(b"a", [b"\x01"]), Get(b"a", 1), Close(b"a")):
+        fields = tuple(structs.asdict(operation).items())
+        both.step(Act(0, 0, Acked(100, ()), Template(type(operation), fields), 0))  # confirms no result
+    both.finish()
+    assert both.model.of(Queues).dropped == [b"\x01"]
+
+
+@pytest.mark.parametrize(("handler", "payload"), [("_pause", True), ("_configure", None), ("_close", True)])
+def test_long_runs_notice_a_queue_operation_that_does_nothing(
+    handler: str, payload: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_state.Queues, handler, lambda *arguments: (int(Code.OK), payload))
+    with pytest.raises(AssertionError):
+        [test_state_machine_matches_reference_model_in_long_runs(seed) for seed in QUEUE_SEEDS]
 
 
 def test_quota_state_change_fires_due_deadlines_like_model() -> None:

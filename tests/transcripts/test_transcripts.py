@@ -22,7 +22,7 @@ def _difference(written: str, happened: str) -> str:
 
 
 def test_every_object_kind_has_transcript() -> None:
-    kinds = {kind.__module__.split(".")[2] for kind in KINDS}
+    kinds = {kind.name for kind in KINDS}
     assert {path.stem for path in _TRANSCRIPTS} >= kinds | {"session"}
 
 

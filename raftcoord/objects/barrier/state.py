@@ -43,6 +43,7 @@ class Barrier(Struct, eq=False):
 class Barriers(ObjectKind[Barrier]):
     """The table of barriers, and their operation handlers."""
 
+    name = "barrier"
     tag = "barriers"
 
     def __init__(self, context: Context) -> None:

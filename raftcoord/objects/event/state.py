@@ -42,6 +42,7 @@ class Event(Struct, eq=False):
 class Events(KindWithUnusedTtl[Event]):
     """The table of events, and their operation handlers."""
 
+    name = "event"
     tag = "events"
     wakes_all_waiters = True
 

@@ -50,6 +50,7 @@ class Latch(Struct, eq=False):
 class Latches(KindWithUnusedTtl[Latch]):
     """The table of latches, and their operation handlers."""
 
+    name = "latch"
     tag = "latches"
 
     def __init__(self, context: Context) -> None:

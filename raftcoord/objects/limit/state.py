@@ -142,6 +142,7 @@ class RateLimit(Struct, eq=False):
 class RateLimits(ObjectKind[RateLimit]):
     """The table of rate limits, and their operation handlers."""
 
+    name = "limit"
     tag = "limits"
 
     def __init__(self, context: Context) -> None:

@@ -117,6 +117,7 @@ class Schedule(Struct, eq=False):
 class Schedules(ObjectKind[Schedule]):
     """The object kind that stores all schedules and applies their operations."""
 
+    name = "schedule"
     tag = "schedules"
 
     def __init__(self, context: Context) -> None:

@@ -58,6 +58,7 @@ class Semaphore(Struct, eq=False):
 class Semaphores(KindWithUnusedTtl[Semaphore]):
     """The table of semaphores, and their operation handlers."""
 
+    name = "semaphore"
     tag = "semaphores"
     overhead_bytes = 384
 

@@ -182,6 +182,7 @@ def _result_of_wait(topic: Topic, offset: int, count_max: int) -> tuple[Result, 
 class Topics(KindWithUnusedTtl[Topic]):
     """The table of topics, and their operation handlers."""
 
+    name = "topic"
     tag = "topics"
     wakes_all_waiters = True
 

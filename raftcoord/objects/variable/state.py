@@ -117,6 +117,7 @@ class Variable(Struct, eq=False):
 class Variables(ObjectKind[Variable]):
     """The table of variables, and their operation handlers."""
 
+    name = "variable"
     tag = "variables"
     wakes_all_waiters = True
 

@@ -40,10 +40,8 @@ from raftcoord.simulator.kinds import (
 )
 from raftcoord.simulator.model.store import ObjectKind
 
-_PACKAGES: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state in STATES))
-
 KINDS: Final[tuple[Kind, ...]] = (
-    *(import_module(f"{__name__}.{folder}").KIND for folder in _PACKAGES),
+    *(import_module(f"{__name__}.{state.name}").KIND for state in STATES),
     services.KIND,
     pipelines.KIND,
     unused_ttl.KIND,

@@ -85,6 +85,7 @@ _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
 class Queues(QueueControl):
     """The object kind that stores all queues and applies their operations."""
 
+    name = "queue"
     tag = "queues"
     overhead_bytes = 896
 
