@@ -497,6 +497,7 @@ def document_violations(path: Path, text: str) -> Iterator[str]:
 
 
 def sources(*folders: str) -> list[Path]:
+    assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
     return [
         file.relative_to(ROOT)
         for folder in folders

@@ -28,6 +28,8 @@ import os, resource, tempfile, warnings, pytest
 def test_marked(): ...
 def test_called(): pytest.skip("needs go")
 def test_deprecated(): warnings.warn("another library's change", DeprecationWarning)
+@pytest.mark.parametrize("subject", [])
+def test_found_no_subjects(subject): ...
 def test_allowed(): pytest.skip("needs Porcupine")
 @pytest.mark.xfail
 def test_expected_failure(): assert False
@@ -43,8 +45,8 @@ def test_environment():
 @pytest.mark.parametrize(
     ("strict", "outcome"),
     [
-        ("", "2 passed, 4 skipped, 1 xfailed, 1 warning"),
-        ("1", "2 failed, 1 passed, 1 skipped, 1 xfailed, 2 errors"),
+        ("", "2 passed, 5 skipped, 1 xfailed, 1 warning"),
+        ("1", "2 failed, 1 passed, 1 skipped, 1 xfailed, 3 errors"),
     ],
 )
 def test_only_strict_run_fails_on_skips_and_deprecations(tmp_path: Path, strict: str, outcome: str) -> None:

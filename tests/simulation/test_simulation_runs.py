@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.clients import ClientHost
 from raftcoord.simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
 from raftcoord.simulator.kinds import CALLS
 from raftcoord.simulator.records import Outcome
@@ -183,6 +184,18 @@ class TestFaults:
     def test_each_single_fault_violates_no_invariant(self, kind: str) -> None:
         result = _held(scenario(ONE_FAULT[kind], spares=1))
         assert result.event_counts[kind] == 1
+
+    def test_cancel_tasks_finds_the_tasks_of_a_client(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The fault recognizes them by their source directory."""
+        cancel_tasks, cancelled = ClientHost.cancel_tasks, []
+
+        def watched(host: ClientHost) -> None:
+            cancel_tasks(host)
+            cancelled.extend(task for task in host.process.tasks if task.cancelling())
+
+        monkeypatch.setattr(ClientHost, "cancel_tasks", watched)
+        _held(scenario(ONE_FAULT["cancel_tasks"]))
+        assert cancelled
 
     @pytest.mark.parametrize("shape", ["isolate", "halves", "bridge", "ring", "deaf", "mute"])
     def test_each_partition_shape_violates_no_invariant(self, shape: str) -> None:

@@ -83,7 +83,9 @@ def test_log_arguments_have_control_characters_escaped(caplog: pytest.LogCapture
 def test_cli_prints_only_through_sanitizing_output_module() -> None:
     """Any other code that prints would have to sanitize its own output."""
     allowed = {"__init__.py", "output.py", "completion.py"}  # the last prints a fixed script
-    for path in (ROOT / "raftcoord/cli").rglob("*.py"):
+    paths = list((ROOT / "raftcoord/cli").rglob("*.py"))
+    assert allowed < {path.name for path in paths}
+    for path in paths:
         calls = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
         prints = [call.lineno for call in calls if getattr(call.func, "id", "") == "print"]
         assert path.name in allowed or not prints, f"{path.name}:{prints}: use `say` or `announce`"

@@ -541,7 +541,9 @@ def test_example_secret_from_manual_is_rejected_for_new_cluster(secret: str) -> 
 def test_docs_contain_no_literal_secret() -> None:
     """Readers copy and paste examples."""
     root = Path(__file__).resolve().parents[3]
-    for page in (*root.glob("docs/**/*.md"), *root.glob("cluster/*"), root / "README.md"):
+    pages = *root.glob("docs/**/*.md"), *root.glob("cluster/*"), root / "README.md"
+    assert {"docs", "cluster"} <= {page.parent.name for page in pages}
+    for page in pages:
         if page.is_file():
             assert not re.search(r'^secret = "[^"]', page.read_text(), re.MULTILINE), page
 
