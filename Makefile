@@ -22,7 +22,7 @@ SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen jepsen-live model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,7 +30,7 @@ help: ## List the targets
 demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
 
-demo check test test-slow test-macos test-previous unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
+demo check test test-slow test-macos test-previous unit-tests jepsen jepsen-live: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
 check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcripts
 	@$(MAKE) --no-print-directory --jobs=2 $(if $(filter output-sync,$(.FEATURES)),--output-sync=target) lint unit-tests
 
@@ -107,6 +107,9 @@ gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1
 
 jepsen: $(VENV)/.installed ## Jepsen-style suite: 25 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
+
+jepsen-live: $(VENV)/.installed-demo ## Test the cluster at RAFTCOORD_ADDRESS while you cause faults (JEPSEN_ARGS="--workload lock")
+	$(BIN)/python -m jepsen_tests live $(JEPSEN_ARGS)
 
 model-check: $(VENV)/.created ## Model-check the recovery design at larger bounds than the slow tests; needs Spin and gcc
 	$(BIN)/python -m tests.model.searches --deep

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import raftcoord
 
 FLAVOURS: Final = ("sync", "aio", "dask")
+NAMESPACED_FLAVOURS: Final = ("sync", "aio")  # the client that Dask objects share has no namespace
 CONNECT_WAIT_S: Final = 60.0
 
 

@@ -46,6 +46,7 @@ class Worker:
         thread: the index of this worker, and of the group of objects that it uses.
         shared_dir: a directory outside the store that all clients share.
         state: values that a workload keeps between steps.
+        requests: about how many requests this worker's calls have sent.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Worker:
         self.shared_dir = shared_dir
         self.rng = Random(f"{settings.seed} {number} {thread}")
         self.state: dict[Any, Any] = {}
+        self.requests = 0
         self._recorder = recorder
         self._process = number * 100 + thread
         self._values = 0
@@ -101,13 +103,15 @@ class Worker:
         self._call_counts[key] = self._call_counts.get(key, 0) + 1
         return self._call_counts[key] <= CALLS_PER_OBJECT // self.settings.clients
 
-    async def call(self, f: str, key: str, value: Any, work: Awaitable[Any]) -> Outcome:
+    async def call(self, f: str, key: str, value: Any, work: Awaitable[Any], *, requests: int = 1) -> Outcome:
         """Await `work`, and record its invocation and completion.
 
         Args:
             value: the argument to record with the invocation.
             work: makes the call, and returns the value to record if it succeeds.
+            requests: about how many requests `work` sends.
         """
+        self.requests += requests
         IS_RETRIED.set(False)
         self._write("invoke", f, key, value)
         try:

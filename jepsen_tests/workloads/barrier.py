@@ -5,19 +5,19 @@ It also runs the probes of `ready.py`.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads import ready
-from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key, run_check
-from raftcoord.simulator.kinds import barrier as checks
+from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
 
 PARTIES: Final = 2
-BARRIER: Final = f"p{PARTIES}"  # the checker parses the number of parties from the name
+BARRIER: Final = f"p{PARTIES}"
 COUNT: Final = 8
 WAIT_S: Final = 0.4
 FINAL_WAIT_S: Final = 4.0  # for latches and events that are already open
@@ -56,8 +56,7 @@ class Barrier:
             await worker.call("event_wait", key, None, _wait(worker, event.wait, FINAL_WAIT_S))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        barrier_records = [call.to_record(None, call.result) for call in calls if call.f == "barrier_wait"]
-        yield from run_check(calls, checks.check_barriers, barrier_records)
+        yield from _check_barrier([call for call in calls if call.f == "barrier_wait"])
         yield from ready.check_probes(calls)
         definite = ready.definite_refusals(calls)
         for key, key_calls in group_by_key(calls, _LATCH).items():
@@ -116,6 +115,19 @@ async def _use_event(worker: Worker) -> None:
 async def _wait(worker: Worker, method: Callable[..., Any], timeout_s: float | None = None) -> None:
     if not await worker.objects.invoke(method, timeout=timeout_s or worker.timeout_s(WAIT_S)):
         raise Refused("the wait timed out")
+
+
+def _check_barrier(waits: Sequence[Call]) -> Iterable[Problem]:
+    """Yield the first successful wait that overlaps too few waits. A wait without a response never ends."""
+    starts = sorted(call.called_at for call in waits)
+    ends = sorted(call.returned_at for call in waits if call.returned_at is not None)
+    for call in waits:
+        if call.type == "ok":
+            overlapping = bisect_left(starts, call.returned_at or 0) - bisect_right(ends, call.called_at)
+            if overlapping < PARTIES or not 0 <= call.result < PARTIES:
+                text = f"{call} left before {PARTIES} parties had arrived"
+                yield Problem(what="barriers", text=text, calls=[call])
+                return
 
 
 def _check_open_latch(calls: Sequence[Call], definite: set[int]) -> Iterable[Problem]:

@@ -89,7 +89,7 @@ async def _claim(worker: Worker, key: str) -> None:
         batch = await objects.invoke(group.claim_many, count, timeout=worker.timeout_s(WAIT_S))
         return [await _describe(worker, claim) for claim in batch]
 
-    claimed = await worker.call(CLAIM, key, [names, count], take())
+    claimed = await worker.call(CLAIM, key, [names, count], take(), requests=2)
     if claimed.is_ok:
         await asyncio.sleep(rng.choice(WORK_S))
         for claim, delivery in zip(batch, claimed.result, strict=True):
@@ -185,7 +185,8 @@ class _Group:
             # `put_many` is atomic, so one item proves that a put with an unknown outcome took effect.
             has_effect = put.type == "ok" or any(item in delivered or item in self._left for item in items)
             if has_effect and (lost := items - acknowledged - self._left.keys()):
-                yield self._problem(f"lost without an acknowledgment: {sorted(lost)}", put)
+                text = f"lost without an acknowledgment: {sorted(lost)}"
+                yield Problem(what=put.key, text=text, calls=[put, self._final], lost=put)
 
     def _problem(self, text: str, *calls: Call) -> Problem:
         return Problem(what=self._final.key, text=text, calls=[*calls])

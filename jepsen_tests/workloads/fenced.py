@@ -30,7 +30,7 @@ class Fenced:
 
     async def step(self, worker: Worker) -> None:
         key = f"fenced{worker.thread}"
-        await worker.call("increment", key, None, _increment(worker, key))
+        await worker.call("increment", key, None, _increment(worker, key), requests=4)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         for key in sorted(keys.get("increment", set())):
@@ -66,6 +66,8 @@ def _claim_pause(worker: Worker) -> bool:
     """Return True for one holder per interval, so that the other clients keep running."""
     if worker.settings.workload != "fenced":  # in `mixed`, it would starve the other workloads
         return False
+    if worker.settings.is_live:  # it would look like an outage of the cluster
+        return False
     try:
         (worker.shared_dir / f"pause{worker.elapsed_s // _PAUSE_EVERY_S:.0f}").touch(exist_ok=False)
     except FileExistsError:
@@ -86,13 +88,15 @@ def _check_counter(key: str, acknowledged: Sequence[Call]) -> Iterable[Problem]:
     for call in acknowledged:
         if call.f == "increment" and (other := written.setdefault(call.result, call)) is not call:
             text = f"{key}: two increments wrote {call.result}"
-            yield Problem(what="no lost update", text=text, calls=[other, call])
+            yield Problem(what="no lost update", text=text, calls=[other, call], lost=other)
             return
     highest = max(written, default=0)
     for call in acknowledged:
         if call.f == "read_total" and call.result < highest:
             text = f"{key} ended at {call.result}, although an increment wrote {highest}"
-            yield Problem(what="no lost update", text=text, calls=[written[highest], call])
+            yield Problem(
+                what="no lost update", text=text, calls=[written[highest], call], lost=written[highest]
+            )
 
 
 WORKLOAD: Final = Fenced()

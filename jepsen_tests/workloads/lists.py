@@ -39,7 +39,7 @@ class Lists:
             name = f"{group}.{worker.rng.choice(LISTS)}"
             appends = worker.rng.random() < _APPENDS
             steps.append(["append", name, worker.new_value()] if appends else ["r", name, None])
-        await worker.call(TRANSACTION, group, steps, _transact(worker, steps))
+        await worker.call(TRANSACTION, group, steps, _transact(worker, steps), requests=len(steps) + 1)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Read every list."""
@@ -133,11 +133,8 @@ class _Group:
                 is_later = writer.returned_at is not None and call.called_at > writer.returned_at
                 appended = ["append", name, value] in writer.value
                 if writer.type == "ok" and is_later and appended and value not in values:
-                    yield self._problem(
-                        f"lost append: {value} was acknowledged, but a later read of {name} misses it",
-                        writer,
-                        call,
-                    )
+                    text = f"lost append: {value} was acknowledged, but a later read of {name} misses it"
+                    yield Problem(what=self._name, text=text, calls=[writer, call], lost=writer)
 
     def _cycles(self) -> Iterator[Problem]:
         order: TopologicalSorter[int] = TopologicalSorter()

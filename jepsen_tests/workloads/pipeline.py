@@ -41,7 +41,8 @@ class Pipeline:
             return
         targets = worker.rng.choices([*_WEIGHTS], [*_WEIGHTS.values()], k=worker.rng.randint(1, _WRITES_MAX))
         progress = {"writes": [[target, worker.new_value()] for target in targets], "done": 0}
-        await worker.call(PIPELINE, key, progress, _send(worker, await _handles(worker, key), progress))
+        work = _send(worker, await _handles(worker, key), progress)
+        await worker.call(PIPELINE, key, progress, work, requests=len(targets))
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Drain every queue and read every variable."""

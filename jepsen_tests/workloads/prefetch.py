@@ -75,4 +75,5 @@ def check(calls: Sequence[Call], final_drain: Call) -> Iterator[Problem]:
         yield Problem(what=final_drain.key, text=f"delivered but never put: {sorted(strays)}")
     for put in puts:
         if (put.type == "ok" or seen.intersection(put.value)) and (lost := set(put.value) - finished - left):
-            yield Problem(what=put.key, text=f"lost before their work finished: {sorted(lost)}", calls=[put])
+            text = f"lost before their work finished: {sorted(lost)}"
+            yield Problem(what=put.key, text=text, calls=[put, final_drain], lost=put)

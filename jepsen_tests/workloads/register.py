@@ -6,13 +6,14 @@ The functions have the names that Jepsen's own tests use, so that other checkers
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.settings import RAFTCOORD
 from jepsen_tests.stores import STORES
-from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, group_by_key
+from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key
 from raftcoord import UNSET
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
@@ -54,7 +55,7 @@ class Register:
             kept = [call for call in key_calls if call.type != "fail" or call.is_refused or _was_unset(call)]
             operations = [_operation(call) for call in kept]
             yield LinearizabilityCheck(
-                what=key, model=models.RegisterModel(), operations=operations, calls=kept
+                what=key, model=models.RegisterModel(), operations=operations, calls=kept, diagnose=_diagnose
             )
 
 
@@ -98,6 +99,46 @@ def _was_unset(call: Call) -> bool:
     """Whether a read failed because the variable was unset. Other failed reads carry no information."""
     is_negative = call.was_not_ready or (call.error or "").endswith(" is not set")
     return call.f == "read" and call.type == "fail" and is_negative
+
+
+def _diagnose(problem: Problem, calls: Sequence[Call]) -> Problem:
+    """Find the first acknowledged write that a later call missed. It is lost unless it reappears."""
+    writes = [call for call in calls if call.type == "ok" and call.f != "read"]
+    sources = {_written(call): call for call in calls if call.f in ("write", "cas")}
+    observers = [call for call in calls if _was_unset(call) or (call.type == "ok" and call.f != "write")]
+    for write in sorted(writes, key=lambda call: call.returned_at or 0):
+        later = [call for call in observers if call.called_at > (write.returned_at or 0)]
+        missing = [call for call in later if _predates(_seen(call), write, sources)]
+        if missing:
+            if write.f == "add":  # a lower total can be a stale read, unless it was added to or is final
+                proofs = [call for call in missing if call.f == "add" or call.is_final]
+            else:
+                proofs = [] if any(_seen(call) == _written(write) for call in later) else missing
+            return replace(problem, calls=[write, (proofs or missing)[0]], lost=write if proofs else None)
+    return problem
+
+
+def _written(call: Call) -> Any:
+    return call.value[1] if call.f == "cas" else call.value
+
+
+def _seen(call: Call) -> Any:
+    """Return the value that a read, `add` or successful `cas` found, or None for an unset variable."""
+    if call.type != "ok":
+        return None
+    if call.f == "add":
+        return call.result - call.value
+    return call.value[0] if call.f == "cas" else call.result
+
+
+def _predates(value: Any, write: Call, sources: dict[Any, Call]) -> bool:
+    """Whether a variable can have had `value` only before `write`. Written values are unique."""
+    if value is None:
+        return True
+    if write.f == "add":
+        return bool(value < write.result)
+    source = sources.get(value)
+    return source is not None and source.returned_at is not None and source.returned_at < write.called_at
 
 
 def _operation(call: Call) -> Operation:

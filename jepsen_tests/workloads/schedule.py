@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import threading
 import time
 from collections.abc import Iterable, Sequence
@@ -18,6 +19,7 @@ from unittest import mock
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.settings import BACKGROUND_SHARE, Settings
 from jepsen_tests.workloads.queue import drain
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import RaftcoordError, UnsupportedVersion
@@ -63,7 +65,7 @@ class Schedule:
         """Drain each schedule's queue."""
         for key in sorted(keys.get(_LAST, set())):
             await _read(worker, key)
-            await worker.call(_FINAL_DRAIN, key, None, _take_all(worker, key))
+            await worker.call(_FINAL_DRAIN, key, _every_ms(worker.settings), _take_all(worker, key))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         for key, key_calls in group_by_key(calls, {_LAST, _FINAL_DRAIN}).items():
@@ -72,9 +74,9 @@ class Schedule:
             if not left:
                 yield Problem(what=key, text="the final drain of its queue failed", is_proven=False)
                 continue
-            due = left[0].result
+            due, every_ms = left[0].result, left[0].value or EVERY_MS
             for one, following in pairwise(due):
-                if following != one + EVERY_MS:
+                if following != one + every_ms:
                     text = f"the item for {one} ms is followed by the item for {following} ms"
                     yield Problem(what=key, text=text, calls=left)
             last = max(
@@ -84,6 +86,13 @@ class Schedule:
             if due and (due[-1] < last or (due[-1] > last and not is_outdated)):
                 text = f"the last item is for {due[-1]} ms, but the schedule reported a run at {last} ms"
                 yield Problem(what=key, text=text, calls=left)
+
+
+def _every_ms(settings: Settings) -> int:
+    """Return the period of each schedule. In a live run, scheduled runs keep to their share of the rate."""
+    if not settings.is_live:
+        return EVERY_MS
+    return max(EVERY_MS, math.ceil(1000 * settings.groups / (settings.rate * BACKGROUND_SHARE)))
 
 
 def _run(schedule: Any) -> asyncio.Future[None]:
@@ -129,7 +138,7 @@ async def _read(worker: Worker, key: str) -> None:
 
 async def _schedule(worker: Worker, key: str) -> Any:
     return await worker.objects.make_handle(
-        "Schedule", key, f"{key}.items", every=EVERY_MS / 1000, missed="all"
+        "Schedule", key, f"{key}.items", every=_every_ms(worker.settings) / 1000, missed="all"
     )
 
 

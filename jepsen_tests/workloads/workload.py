@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
@@ -22,12 +23,14 @@ class Problem:
     Attributes:
         is_proven: False if the check was inconclusive.
         calls: the calls that show the problem, for the report's timeline.
+        lost: the acknowledged write that was lost, if that is the problem.
     """
 
     what: str
     text: str
     is_proven: bool = True
     calls: list[Call] = field(default_factory=list)
+    lost: Call | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,24 +41,27 @@ class LinearizabilityCheck:
 
     Attributes:
         calls: the calls from which `operations` were derived.
+        diagnose: replaces a violation's calls with the few that prove it, if it can find them.
     """
 
     what: str
     model: Model
     operations: Sequence[Operation]
     calls: Sequence[Call]
+    diagnose: Callable[[Problem, Sequence[Call]], Problem] | None = None
 
     def problems(self) -> Iterable[Problem]:
         """Search for a linearization, and yield a problem if none is found."""
         result = check(self.model, self.operations, steps_max=STEPS_MAX)
         if result.verdict is not Verdict.LINEARIZABLE:
             call_times = {operation.call_at for operation in (*result.longest[-6:], *result.blocked)}
-            yield Problem(
+            problem = Problem(
                 what=self.what,
                 text=result.explain(),
                 is_proven=result.verdict is Verdict.NOT_LINEARIZABLE,
                 calls=[call for call in self.calls if call.called_at / 1e9 in call_times],
             )
+            yield self.diagnose(problem, self.calls) if self.diagnose and problem.is_proven else problem
 
 
 Finding: TypeAlias = Problem | LinearizabilityCheck
@@ -112,4 +118,6 @@ def run_check(
         for what, model, operations in check_records(*arguments) or ():
             yield LinearizabilityCheck(what=what, model=model, operations=operations, calls=calls)
     except Violation as error:
-        yield Problem(what=error.invariant, text=error.text)
+        call_times = set(re.findall(r"(\d+\.\d{4})\.\.", error.text))  # as a `Record` prints them
+        named = [call for call in calls if f"{call.called_at / 1e9:.4f}" in call_times]
+        yield Problem(what=error.invariant, text=error.text, calls=named)

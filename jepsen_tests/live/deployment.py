@@ -1,0 +1,98 @@
+"""The deployment that a live run tests, and the namespace that the run is confined to.
+
+Invariants:
+  1. Every object is in one new random namespace, and no request needs permission outside it.
+  2. Without RAFTCOORD_ADDRESS there is no run: a client would fall back to a local development cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from jepsen_tests.hosts.replica import Replica
+from raftcoord import AccessDenied, AuthenticationFailed, Client, RaftcoordError, Variable
+from raftcoord.cli.removal import DELETABLE_KINDS, delete_all
+from raftcoord.client.addresses import (
+    ADDRESS_ENVIRONMENT,
+    NAMESPACE_ENVIRONMENT,
+    address_from_environment,
+    namespace_from_environment,
+)
+from raftcoord.client.token_source import TOKEN_FILE_ENVIRONMENT, TokenSource
+
+DEFAULT_PREFIX: Final = "jepsen"
+PROBE: Final = "probe"  # a variable that never exists: deleting it needs a quorum, and leaves nothing behind
+TIMEOUT_S: Final = 10.0
+
+
+class CannotStart(Exception):
+    """A live run was refused before it wrote anything. The message says what to do."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A cluster that the suite did not start."""
+
+    address: str
+    namespace: str
+    gateways: Sequence[Replica] = ()
+
+    @classmethod
+    def from_environment(cls) -> Deployment:
+        """Return the configured cluster, with a new namespace. Raises CannotStart without an address."""
+        address = address_from_environment()
+        if address is None:
+            raise CannotStart(
+                f"{ADDRESS_ENVIRONMENT} is not set. Set it to the replicas that you want to test, "
+                "as HOST:PORT,HOST:PORT,…"
+            )
+        prefix = (namespace_from_environment() or DEFAULT_PREFIX).rstrip("/")
+        return cls(address, f"{prefix}/{secrets.token_hex(8)}")
+
+    @property
+    def cleanup_command(self) -> str:
+        """The command that deletes the run's objects."""
+        options = ["--address", self.address, "--namespace", self.namespace]
+        return shlex.join(["raftcoord", *options, "rm", "--all", "--force"])
+
+    def environment_for(self, client: str) -> dict[str, str]:
+        """Return a client's environment variables."""
+        environment = {**os.environ, NAMESPACE_ENVIRONMENT: self.namespace}
+        if path := environment.get(TOKEN_FILE_ENVIRONMENT, "").strip():
+            environment[TOKEN_FILE_ENVIRONMENT] = os.path.abspath(path)  # clients run in another directory
+        return environment
+
+    def check_access(self) -> None:
+        """Raise CannotStart unless the cluster has a leader, and the token may write to the namespace."""
+        try:
+            TokenSource().find()
+            with self._client() as client:
+                Variable(PROBE, client=client).delete()
+        except (AuthenticationFailed, AccessDenied) as error:
+            prefix = shlex.quote(f"{self.namespace.rpartition('/')[0]}/")
+            raise CannotStart(
+                f"the cluster refused the token: {error}\nCreate a token for the run with "
+                f"`raftcoord token add drill --write {prefix}`, and set RAFTCOORD_TOKEN."
+            ) from None
+        except RaftcoordError as error:
+            raise CannotStart(f"cannot reach a leader at {self.address}: {error}") from None
+        except ValueError as error:
+            raise CannotStart(f"invalid RAFTCOORD_* setting: {error}") from None
+
+    def delete_objects(self) -> int:
+        """Delete the namespace's objects, and return their number. Other kinds end with their sessions."""
+        with self._client() as client:
+            infos = [info for info in client.names() if info.kind in DELETABLE_KINDS]
+            schedules = [info for info in infos if info.kind == "schedule"]
+            # Schedules go first, because a scheduled run would recreate its queue.
+            for some in (schedules, [info for info in infos if info.kind != "schedule"]):
+                client.run(delete_all(some, client.aio, forced=DELETABLE_KINDS))
+        return len(infos)
+
+    def _client(self) -> Client:
+        return Client(self.address, namespace=self.namespace, timeout=TIMEOUT_S, set_as_default=False)
