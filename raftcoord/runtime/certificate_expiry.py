@@ -66,9 +66,9 @@ def _parse_certificates(pem: bytes) -> list[Certificate]:
     for text in _PEM.findall(pem):
         try:
             certificate = x509.load_pem_x509_certificate(text)
-            _expires_at_s(certificate)  # the date is parsed lazily
+            _ = _expires_at_s(certificate), certificate.subject, certificate.issuer  # parsed lazily
             found.append(certificate)
-        except ValueError:
+        except (ValueError, TypeError, x509.InvalidVersion):
             continue
     return found
 

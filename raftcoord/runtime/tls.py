@@ -96,7 +96,7 @@ class Certificate:
     """
 
     def __init__(self, files: TlsFiles, clock: Clock) -> None:
-        self._files = files
+        self.files = files
         self._paths = (files.cert, files.key, files.ca)
         self._clock = clock
         self._checked_at = float("-inf")
@@ -108,12 +108,12 @@ class Certificate:
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
-        return f"<Certificate {self._files}>"
+        return f"<Certificate {self.files}>"
 
     @property
     def has_ca(self) -> bool:
         """Whether peers must present a certificate signed by a configured CA."""
-        return bool(self._files.ca)
+        return bool(self.files.ca)
 
     def load(self) -> None:
         """Load the files, or generate a certificate. Raises TlsError if the files are unusable."""
@@ -132,7 +132,7 @@ class Certificate:
     def _use(self, contents: tuple[bytes, ...]) -> None:
         if contents == self._contents:
             return
-        self._contexts = _build_contexts(*contents)
+        self._contexts = _build_contexts(self.files, *contents)
         is_reload, self._contents = self._contents is not None, contents
         _last_loaded.update(zip(self._paths, contents, strict=True))
         self._expiries = self._find_expiries(*contents)
@@ -146,8 +146,8 @@ class Certificate:
             return ""
         cert, _, ca = self._contents
         effects = (
-            (self._files.cert, cert, "a self-signed certificate is used"),
-            (self._files.ca, ca, "peer certificates are not verified"),
+            (self.files.cert, cert, "a self-signed certificate is used"),
+            (self.files.ca, ca, "peer certificates are not verified"),
         )
         text = "; ".join(
             f"{path} is empty, so {effect}" for path, data, effect in effects if path and not data
@@ -169,7 +169,7 @@ class Certificate:
         if self._missing_usages:
             logger.warning(
                 "tls_key_usage_missing text=%r",
-                f"the extended key usage of {self._files.cert} lacks {' and '.join(self._missing_usages)}; "
+                f"the extended key usage of {self.files.cert} lacks {' and '.join(self._missing_usages)}; "
                 "with tls_ca, connections between replicas can fail: reissue the certificate with both "
                 "serverAuth and clientAuth",
             )
@@ -199,7 +199,7 @@ class Certificate:
 
     def expiries(self) -> tuple[CertificateExpiry, ...]:
         """Return the expiry times of the files in use. A generated certificate never expires."""
-        if self._files.cert:
+        if self.files.cert:
             try:
                 self._current_contexts()
             except TlsError as error:  # the files have disappeared since startup
@@ -208,7 +208,7 @@ class Certificate:
 
     def _find_expiries(self, cert: bytes, key: bytes, ca: bytes) -> tuple[CertificateExpiry, ...]:
         named = zip(
-            ("tls_cert", "tls_ca"), (self._files.cert, self._files.ca), expiry_times(cert, ca), strict=True
+            ("tls_cert", "tls_ca"), (self.files.cert, self.files.ca), expiry_times(cert, ca), strict=True
         )
         return tuple(
             CertificateExpiry(setting, path, at_s) for setting, path, at_s in named if at_s is not None
@@ -245,22 +245,58 @@ def _read_file(path: str) -> bytes:
         raise ValueError(f"{path}: {error.strerror}") from None
 
 
-def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return the server and client contexts."""
+def _build_contexts(
+    files: TlsFiles, cert: bytes, key: bytes, ca: bytes
+) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Return the server and client contexts. Raises ValueError, which names the unusable file."""
     if not cert:
         cert, key = _generate_self_signed()
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), _new_client_context()
     server.minimum_version = ssl.TLSVersion.TLSv1_3
     server.num_tickets = 0
-    _fingerprints[server] = _leaf_fingerprint(cert)
-    with _as_file(cert + b"\n" + key) as path:
-        for context in (server, client):
-            context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
+    try:
+        _fingerprints[server] = _leaf_fingerprint(cert)
+        with _as_file(cert + b"\n" + key) as path:
+            for context in (server, client):
+                context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
+    except (ssl.SSLError, ValueError) as error:
+        _load_certificates(_new_client_context(), files.cert, cert)  # OpenSSL's error names neither file
+        raise ValueError(_key_pair_problem(files, key + b"\n" + cert, error)) from None
     if ca:
         for context in (server, client):
-            context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
+            _load_certificates(context, files.ca, ca)
             context.verify_mode = ssl.CERT_REQUIRED
     return server, client
+
+
+def _load_certificates(context: ssl.SSLContext, path: str, pem: bytes) -> None:
+    """Make `context` trust the certificates in `pem`. Raises ValueError, which names `path`."""
+    try:
+        context.load_verify_locations(cadata=pem.decode("ascii", "ignore"))
+    except (ssl.SSLError, ValueError):
+        is_pem = b"-----BEGIN CERTIFICATE-----" in pem
+        cause = "a certificate is truncated or corrupt" if is_pem else "it has no BEGIN CERTIFICATE line"
+        raise ValueError(f"{path} is not a valid PEM certificate file: {cause}. Replace the file") from None
+
+
+def _key_pair_problem(files: TlsFiles, pem: bytes, error: Exception) -> str:
+    """Say why OpenSSL rejected `pem`, which should have a private key and has well-formed certificates."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    no_key = f"{files.key} has no valid private key in PEM format. Replace the file"
+    try:
+        load_pem_private_key(pem, password=None)
+    except TypeError:
+        return f"the private key in {files.key} needs a passphrase. Decrypt it with `openssl pkey`"
+    except (ValueError, UnsupportedAlgorithm):
+        return no_key
+    if getattr(error, "library", None) == "PEM":  # OpenSSL is stricter about line breaks
+        return no_key
+    reason = getattr(error, "reason", None) or error
+    if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+        return f"the private key in {files.key} does not match the first certificate in {files.cert}"
+    return f"the certificate in {files.cert} is corrupt, or its key in {files.key} is too weak ({reason})"
 
 
 def _new_client_context() -> ssl.SSLContext:
