@@ -23,11 +23,12 @@ def log_slow_calls(owner: object, method: str, threshold_s: float, now: Callable
         finally:
             if (took_s := now() - started) >= threshold_s:
                 logger.warning(
-                    "slow_call operation=%s name=%r took_s=%.3f waits=%s",
+                    "slow_call operation=%s name=%r took_s=%.3f waits=%s text=%r",
                     name_of(type(operation)),
                     _first_name(operation),
                     took_s,
                     operation.waits,
+                    "a call also waits for a leader; a blocking call without a timeout waits indefinitely",
                 )
 
     setattr(owner, method, timed)

@@ -20,4 +20,4 @@ async def test_slow_call_is_logged_with_operation_and_object(
             await aio.Queue("jobs", client=client).get(timeout=0.05)
     lines = [line for line in caplog.messages if line.startswith("slow_call operation=queue_")]
     assert len(lines) == count
-    assert all("name='jobs' took_s=" in line for line in lines)
+    assert all("name='jobs' took_s=" in line and "waits for a leader" in line for line in lines)
