@@ -151,6 +151,8 @@ class _LibraryWarnings(logging.Handler):
                 f"{option}={current}; omit the option, or change it with `raftcoord queue configure`",
                 sys.stderr,
             )
+        elif str(record.msg).startswith("address_without_host ") and isinstance(record.args, tuple):
+            echo_best_effort(f"warning: {record.args[0]}", sys.stderr)
 
 
 _library_warnings = _LibraryWarnings()

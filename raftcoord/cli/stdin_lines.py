@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 import select
 import sys
 from collections import deque
@@ -36,6 +37,7 @@ from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
+_FENCE: Final = re.compile(r"\s*+(?:`{3,}+\s*+(?:json\w*+)?|~{3,}+\s*+json\w*+)\s*+", re.IGNORECASE)
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
 _WARNINGS_MAX: Final = 10  # further lines that are not valid JSON get no warning
@@ -164,6 +166,9 @@ class _ValueParser:
             self._depth, self._is_after_document = 0, False
             if not (is_meant_as_json(line) or is_stray_bracket):
                 self._comment_line = number if is_comment(line) else 0
+                if _FENCE.fullmatch(line):
+                    where = f"line {number} of standard input"
+                    self._warn(f"{where} is a Markdown code fence", "it is a value of its own")
                 return [(number, _storable(json_or_text(line), number))]
             if self._comment_line:
                 where, self._comment_line = f"line {self._comment_line} of standard input", 0

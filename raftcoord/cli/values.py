@@ -2,7 +2,8 @@
 
 Invariants:
   1. Text that is not valid JSON is a string. Without --raw, there is a warning if it starts with `{"` or
-     `[{`, or with a bracket alone on its line, even after comments, and if it is empty.
+     `[{`, or with a bracket alone on its line, even after comments, if it is JSON in a Markdown code
+     fence, and if it is empty.
   2. Other text gets no warning, such as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
 """
 
@@ -18,6 +19,7 @@ from raftcoord.console.texts import json_text, parse_json
 
 _START: Final = re.compile(r'\s*(?:\{\s*"|\[\s*\{|[{\[][ \t]*(?:[\r\n]|\Z))')
 _COMMENTS: Final = re.compile(r"(?:\s*+(?:(?://|#)[^\r\n]*|/\*.*?\*/))++", re.DOTALL)
+_FENCED_JSON: Final = re.compile(r"\s*+(?:`{3,}+|~{3,}+)\s*+(?:json|[{\[])", re.IGNORECASE)
 _STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"?'
 _STRINGS: Final = re.compile(_STRING)
 _TOKENS: Final = re.compile(_STRING + r"|(?P<word>[-+.\w]+)")
@@ -98,6 +100,8 @@ def text_problem(text: str, source: str) -> str:
     """Return why text that is not valid JSON looks like a mistake, or "" if it does not (invariant 1)."""
     if not text.strip():
         return f"{source} is empty"
+    if _FENCED_JSON.match(text):
+        return f"{source} starts with a Markdown code fence, which JSON does not allow"
     if (comments := _COMMENTS.match(text)) and is_meant_as_json(text[comments.end() :]):
         return f"{source} starts with a comment, which JSON does not allow"
     if is_meant_as_json(text):

@@ -1,15 +1,17 @@
 """Replica addresses: parses "host:port,host:port" lists, and tracks the addresses that replicas advertise.
 
-This module does no I/O, apart from reading environment variables.
+This module does no I/O, apart from reading environment variables and logging.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftcoord.client.logs import get_logger
 from raftcoord.protocol.addresses import join_address, parse_address
 
 Addresses: TypeAlias = tuple[str, ...]
@@ -20,6 +22,9 @@ RECORD_FAILURES_ENVIRONMENT: Final = "RAFTCOORD_RECORD_FAILURES"
 NAMESPACE_ENVIRONMENT: Final = "RAFTCOORD_NAMESPACE"
 PORT_DEFAULT: Final = 7400
 ADDRESSES_MAX: Final = 100
+
+logger = get_logger(__name__)
+_warned_ports: Final[set[str]] = set()
 
 
 def parse_addresses(address: str | Iterable[str]) -> Addresses:
@@ -37,11 +42,20 @@ def parse_addresses(address: str | Iterable[str]) -> Addresses:
     for part in parts:
         if part.strip():
             addresses[join_address(*parse_address(part.strip(), PORT_DEFAULT))] = None
+            _warn_if_port(part.strip())
     if not addresses:
         raise ValueError("no address given; expected a list such as 'host:7400,host:7400,host:7400'")
     if len(addresses) > ADDRESSES_MAX:
         raise ValueError(f"too many addresses: {len(addresses)} (limit: {ADDRESSES_MAX})")
     return tuple(addresses)
+
+
+def _warn_if_port(part: str) -> None:
+    """Warn once about the 7401 in "host:7400,7401". A number is a valid host, so it is not an error."""
+    if re.fullmatch(r"[0-9]{1,5}", part) and part not in _warned_ports and len(_warned_ports) < ADDRESSES_MAX:
+        _warned_ports.add(part)
+        text = f"the address {part} is read as a host with port {PORT_DEFAULT}. For a port, write HOST:{part}"
+        logger.warning("address_without_host text=%r", text)
 
 
 class Learned(NamedTuple):

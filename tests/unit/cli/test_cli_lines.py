@@ -239,3 +239,12 @@ def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytes
     monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([(b"[\n", False), *[(element, False)] * 4]))
     with pytest.raises(click.UsageError, match=r"document on line 1 .* exceeds the limit"):
         values_of()
+
+
+@pytest.mark.parametrize("opening", ["```json", "```"])
+def test_markdown_fence_is_read_as_text_with_warning(feed: Feed, capsys, opening: str) -> None:
+    feed(f"{opening}\n[1, 2]\n```\n~~~~^^^\n".encode())
+    assert values_of() == [opening, [1, 2], "```", "~~~~^^^"]
+    assert [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()] == [
+        f"warning: line {number} of standard input is a Markdown code fence" for number in (1, 3)
+    ]

@@ -71,9 +71,16 @@ def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, c
         ("/* a\nb */ [\n1]", True),
         ("# Title\ntext", False),
         ('""', False),
+        ('```json\n{"a": 1}\n```', True),
+        ("\n``` JSON\r\n7\r\n```", True),
+        ("```\n[1, 2]\n```", True),
+        ('~~~\n{"a": 1}\n~~~', True),
+        ('```{"a": 1}```', True),
+        ("```python\n[1, 2]\n```", False),
+        ("```\nmake test\n```", False),
     ],
 )
-def test_cli_warns_about_empty_value_and_json_after_comment(text, warns, capsys):
+def test_cli_warns_about_empty_value_and_json_after_comment_or_fence(text, warns, capsys):
     parse_value(text, raw=False)
     assert bool(capsys.readouterr().err) == warns
 

@@ -84,6 +84,16 @@ def test_parse_duration_requires_finite_positive_value(duration: Any) -> None:
         parse_duration(duration, what="session_ttl")
 
 
+def test_parse_addresses_warns_once_about_port_without_host(caplog: pytest.LogCaptureFixture) -> None:
+    parse_addresses("h1:7400,h2,10.0.0.1,127.1,7up,[::1]")
+    assert not caplog.messages
+    for _ in range(2):
+        assert parse_addresses("h1:7400, 7491") == ("h1:7400", "7491:7400")
+    (warning,) = caplog.messages
+    assert warning.startswith("address_without_host ")
+    assert "HOST:7491" in warning
+
+
 def test_parse_addresses_keeps_order_and_drops_duplicates() -> None:
     assert parse_addresses("a:1, b:2,a:1,, c") == ("a:1", "b:2", "c:7400")
     assert parse_addresses(["a:1", "[::1]:5", "[::1]"]) == ("a:1", "[::1]:5", "[::1]:7400")
