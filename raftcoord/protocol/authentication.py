@@ -34,6 +34,7 @@ _CLIENT_LABEL: Final = b"raftcoord client port: client"
 _PRE_AUTH_CODES: Final = frozenset(
     {Code.UNAUTHENTICATED, Code.BUSY, Code.SHUTTING_DOWN, Code.UNSUPPORTED_VERSION, Code.OTHER_CLUSTER}
 )
+WRONG_SECRET: Final = "the `secret` does not match the cluster's, as configured on this replica"
 
 
 class ReplicaNotAuthenticated(Exception):
@@ -100,7 +101,7 @@ class ClientAuthExchange:
             ReplicaNotAuthenticated: the server refused the client or failed to authenticate.
         """
         name = self.credential.name
-        subject = "the `secret`" if name == SECRET_PRINCIPAL else f"the token {name!r}"
+        subject = f"the token {name!r}"
         body = message[3] if type(message) is list and len(message) == 4 and message[0] == MAGIC else None
         if body is not None and message[2] != Code.OK:
             code = message[2] if type(message[2]) is int and message[2] in _PRE_AUTH_CODES else None
@@ -114,6 +115,10 @@ class ClientAuthExchange:
         assert type(body) is dict
         if body.get("certificate") != self.certificate:
             raise ReplicaNotAuthenticated(None, "TLS certificate mismatch: possible man-in-the-middle attack")
+        if name == SECRET_PRINCIPAL:  # unlike a token, it is not replicated, so lag cannot explain this
+            raise ReplicaNotAuthenticated(
+                Code.UNAUTHENTICATED if body.get("leads") else Code.BUSY, WRONG_SECRET
+            )
         if body.get("leads"):
             raise ReplicaNotAuthenticated(
                 Code.UNAUTHENTICATED,

@@ -9,6 +9,7 @@ import pytest
 
 from raftcoord import Admin
 from tests.support.loopback import free_addresses
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -73,3 +74,20 @@ def test_init_and_restore_create_no_second_cluster(raftcoord, start, addresses, 
     assert run("restore", tmp_path / "backup").code == 0
     assert start("r1").wait(60) == 4
     assert not admins[1].init()
+
+
+def test_init_with_wrong_secret_names_cause_and_file(raftcoord, start, addresses, tmp_path):
+    wrong, admin = tmp_path / "wrong", Admin(addresses["r1"], secret=SECRET)
+    wrong.write_text((tmp_path / "r1/config").read_text().replace(SECRET, SECRET[::-1]))
+
+    def blames_secret():
+        code, _, error = raftcoord("init", "--config", wrong, "--timeout", "0.1s")
+        assert not any(text in error for text in (SECRET[::-1], "lagging", "no tokens"))
+        return code == 1 and "`secret` does not match" in error and str(wrong) in error
+
+    for name in NAMES:
+        start(name)
+    assert eventually(blames_secret)
+    admin.init()
+    admin.lead_member("r1")
+    assert eventually(blames_secret)

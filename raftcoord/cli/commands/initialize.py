@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from raftcoord.cli.operator import make_admin, operator_options
-from raftcoord.cli.options import Duration
+from raftcoord.cli.options import Duration, root_option
 from raftcoord.cli.output import echo
+from raftcoord.protocol.errors import AuthenticationFailed
 
 
 @click.command(epilog="\b\nExample:\n  raftcoord init --config /etc/raftcoord.toml")
@@ -21,5 +22,10 @@ def init(ignore_backups: bool, timeout: float) -> None:
     Replicas with bootstrap = "manual" wait for this command. All `peers` must be running, without data or
     backups. It is safe to repeat, and succeeds once the cluster has a leader.
     """
-    is_new = make_admin().init(ignore_backups=ignore_backups, timeout=timeout)
+    try:
+        is_new = make_admin().init(ignore_backups=ignore_backups, timeout=timeout)
+    except AuthenticationFailed as error:
+        if file := root_option("config"):
+            error.add_note(f"The configuration file is {file}")
+        raise
     echo("created the cluster" if is_new else "the cluster already exists")
