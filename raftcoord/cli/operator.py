@@ -58,13 +58,17 @@ class _Target(NamedTuple):
     secret: str | None = None
 
 
+def has_token() -> bool:
+    """Return whether the environment or --token-file supplies a token."""
+    return TOKEN_ENVIRONMENT in os.environ or TOKEN_FILE_ENVIRONMENT in os.environ
+
+
 def _resolve_target(*, needs_secret: bool = False) -> _Target:
     from raftcoord.server.config.settings import ConfigError
     from raftcoord.server.config.sources import load_config
 
     file = root_option("config")
-    has_token = TOKEN_ENVIRONMENT in os.environ or TOKEN_FILE_ENVIRONMENT in os.environ
-    if file is None and (has_token or "RAFTCOORD_DATA_DIR" not in os.environ):
+    if file is None and (has_token() or "RAFTCOORD_DATA_DIR" not in os.environ):
         return _Target(cluster_addresses())
     try:
         settings = load_config(argparse.Namespace(config=file)).config

@@ -54,6 +54,24 @@ class Duration(_SecondsType):
         return seconds
 
 
+def _zero_if_unlimited(value: Any) -> Any:
+    return 0 if str(value).lower() in ("none", "unlimited", "never", "inf") else value
+
+
+class DurationLimit(Duration):
+    """A duration for which 0 means no limit. Also accepts the words that commands print for that."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return super().convert(_zero_if_unlimited(value), param, ctx)
+
+
+class CountLimit(click.IntRange):
+    """Like `DurationLimit`, for a count."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(_zero_if_unlimited(value), param, ctx)
+
+
 class Size(click.IntRange):
     """A size parameter: a number of bytes, or a string such as 500kB or 2Gi."""
 

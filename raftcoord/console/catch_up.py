@@ -1,7 +1,8 @@
-"""The extra conditions of `raftcoord status --wait-healthy`, on which a rolling restart relies.
+"""The conditions of `raftcoord status --wait-caught-up`, on which a rolling restart relies.
 
 The ordinary verdict tolerates a replica that is catching up or joining, so that it does not flap. Stopping
-another voter at that moment could cost the cluster its quorum.
+another voter at that moment could cost the cluster its quorum. `--wait-healthy` requires these conditions
+and a healthy verdict.
 
 Invariants:
   1. The leader's member list decides who must have caught up, whichever addresses were queried.
@@ -30,7 +31,7 @@ def _reasons(summary: dict[str, Any], commit_index: int) -> Iterator[str]:
     ready = {
         row["id"]: row
         for row in summary["replicas"]
-        if row["reachable"] and row["ready"] and row["term"] == summary["term"]
+        if row["reachable"] and row["ready"] and not row["problem"] and row["term"] == summary["term"]
     }
     leader = next((row for row in ready.values() if row["role"] == "leader"), None)
     if leader is None:

@@ -35,18 +35,25 @@ TAKE_NAMESPACE: Final = frozenset(
 TAKE_CONFIG: Final = frozenset(
     {"init", "status", "top", "ui", "member", "quota", "end-session", "upgrade", "verify", "auth", "token"}
 )
+_BACKUP: Final = "backup FILE"  # connects and takes --config, unlike `backup inspect`
 # A command in backticks, or after a colon at the end of a message.
 _MENTION: Final = re.compile(rf"(?<=`){_PROGRAM} [^`]+(?=`)|(?<=: ){_PROGRAM} [^`;]+$")
 
 
 @dataclass(frozen=True, slots=True)
 class CommandFormatter:
-    """Builds `raftcoord` command lines for one cluster. Each attribute is an option's value, or None."""
+    """Builds `raftcoord` command lines for one cluster. Each string attribute is an option's value.
+
+    Attributes:
+        lacks_token: whether the cluster requires a token and the user has only its secret. Commands that do
+            not accept --config then get a placeholder for a token file.
+    """
 
     address: str | None = None
     token_file: str | None = None
     namespace: str | None = None
     config: str | None = None
+    lacks_token: bool = False
 
     def __call__(self, *words: str) -> str:
         """Return a quoted command line, or "" if it cannot be made safe."""
@@ -61,22 +68,27 @@ class CommandFormatter:
 
         def completed(mention: re.Match[str]) -> str:
             line = mention[0].removeprefix(f"{_PROGRAM} ")
-            connects = line.partition(" ")[0] in TAKE_NAMESPACE | TAKE_CONFIG and line != "token generate"
+            is_known = line.partition(" ")[0] in TAKE_NAMESPACE | TAKE_CONFIG or line == _BACKUP
+            connects = is_known and line != "token generate"
             return (connects and self._with_options(line)) or mention[0]
 
         return _MENTION.sub(completed, message)
 
     def _with_options(self, line: str) -> str:
         command = line.partition(" ")[0]
+        takes_config = command in TAKE_CONFIG or line == _BACKUP
+        names_replica = command == "member" and " --address " in line
         words = [
             _PROGRAM,
-            *_option("--address", self.address or None),
-            *_option("--token-file", self.token_file),
+            *_option("--address", None if names_replica else self.address or None),
+            *_option(
+                "--token-file", "TOKEN_FILE" if self.lacks_token and not takes_config else self.token_file
+            ),
         ]
         if command in TAKE_NAMESPACE:
             words += _option("--namespace", self.namespace)
         words.append(line)
-        if command in TAKE_CONFIG and " --config " not in line:
+        if takes_config and " --config " not in line:
             words += _option("--config", self.config)
         text = " ".join(words)
         return text if text == escape_controls(text) else ""

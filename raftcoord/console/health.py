@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -27,10 +28,12 @@ _PERMANENT_LOSS_TEXT: Final = (
 _LOCAL_RESTART_HINT: Final = ". `raftcoord up` restarts it automatically; with a `LocalCluster`, call `heal`"
 _PERMISSIVE_TEXT: Final = "Authentication is permissive: clients without a token are admitted and recorded."
 _NO_MEMBER_TEXT: Final = (
-    "Cannot tell whether there is a leader: only replicas that have not rejoined the cluster responded. "
+    "Cannot tell whether there is a leader: only replicas that have not joined the cluster responded. "
     "Run this command on another replica, or pass its address with --address"
 )
 _ADMISSION_PREFIX: Final = "admission to the cluster"  # in `missing`, if a replica has lost its data
+# Ends an entry of `missing` if a member has turned a new replica away. Before 0.8.0, it has no --address.
+_JOIN_COMMAND: Final = re.compile(r"raftcoord member (?:add|replace) \S+ --peer \S+( --address \S+)?$")
 _CONFIG_PATH: Final = "/etc/raftcoord.toml"  # the path that the manual uses
 
 
@@ -260,8 +263,9 @@ def _setup_stage(rows: list[dict[str, Any]]) -> str:
 def _is_outside_cluster(rows: list[dict[str, Any]]) -> bool:
     """Return whether a cluster exists, but only replicas without data responded, which know no leader."""
     reachable = [row for row in rows if row["reachable"]]
-    is_rejoining = any(each.startswith(_ADMISSION_PREFIX) for row in reachable for each in row["missing"])
-    return is_rejoining and not any(row["formed"] for row in reachable)
+    needs = [each for row in reachable for each in row["missing"]]
+    is_joining = any(each.startswith(_ADMISSION_PREFIX) or _JOIN_COMMAND.search(each) for each in needs)
+    return is_joining and not any(row["formed"] for row in reachable)
 
 
 def _no_leader_text(summary: dict[str, Any]) -> str:
@@ -391,6 +395,8 @@ def _replica_problems(
         # The later sentences suggest `member replace`, which fails unless it reaches a member.
         is_futile = missing.startswith(_ADMISSION_PREFIX) and _is_outside_cluster(rows)
         reason = missing.partition(". ")[0] if is_futile else missing
+        if (command := _JOIN_COMMAND.search(reason)) and not command[1] and _is_outside_cluster(rows):
+            reason += " --address MEMBER_HOST:PORT"
         yield Problem(f"{name} is waiting for {reason}", False)
     if row["problem"]:
         log = "" if row.get("ends_with_owner") else "journalctl -u raftcoord"

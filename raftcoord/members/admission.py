@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable
 
 from raftcoord.members.bootstrap import Bootstrap
@@ -43,6 +44,7 @@ class Admission:
         may_heal: whether a replica with an empty data directory asks to rejoin in its former place. Otherwise
             that takes a membership request from an operator.
         lineage: returns the current `StateMachine.lineage`.
+        client_address: this replica's client address, for the commands that it suggests to newcomers.
 
     Attributes:
         rivals: the hellos of the rivals found during probation, by identity (`peers/split_brain_guard.py`).
@@ -58,11 +60,13 @@ class Admission:
         *,
         may_heal: bool = False,
         lineage: Callable[[], tuple[str, int]] = lambda: ("", 0),
+        client_address: str = "",
     ) -> None:
         self._directory = directory
         self._bootstrap = bootstrap
         self._membership_log = membership_log
         self._may_heal = may_heal
+        self._client_address = client_address
         self.lineage = lineage
         self.rivals: dict[str, PeerHello] = {}
         self.is_address_claimed = False
@@ -354,4 +358,6 @@ class Admission:
         taken = f"the name {name!r} belongs to another replica. " if namesakes else ""
         check = f"{CHECK_OWN_ADDRESS.format(address=address)}. Otherwise" if has_old_address else ""
         command = f"raftcoord member {'replace' if namesakes else 'add'} {name} --peer {address}"
+        if self._client_address:  # the newcomer displays the command, but cannot execute it
+            command += f" --address {shlex.quote(self._client_address)}"
         return f"{taken}{check or 'To let this replica join,'} run: {command}"

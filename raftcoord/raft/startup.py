@@ -190,7 +190,12 @@ def _load_state(
         )
         undo.pop_all()
     admission = Admission(
-        directory, bootstrap, membership_log, may_heal=config.heal, lineage=lambda: state_machine.lineage
+        directory,
+        bootstrap,
+        membership_log,
+        may_heal=config.heal,
+        lineage=lambda: state_machine.lineage,
+        client_address=config.client_address,
     )
     return RecoveredState(
         directory, store, journal, bootstrap, admission, boot_history, membership_log, reserves, vote_floor

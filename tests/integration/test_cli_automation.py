@@ -11,6 +11,7 @@ import pytest
 
 from raftcoord import Admin, Client, LocalCluster, Queue, Variable
 from raftcoord.console.texts import parse_json
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +79,59 @@ def test_wait_healthy_gates_restart(raftcoord):
         for index in {0, 1, 2} - {follower}:
             cluster.kill(index)
         assert status("--wait-healthy", 0) == (3, "unavailable", True)
+
+
+def test_wait_caught_up_ignores_warnings_but_not_a_missing_voter(raftcoord, tmp_path):
+    with LocalCluster(3, limits={"store_bytes_max": 1_000_000}, backup_dir=str(tmp_path / "none")) as cluster:
+
+        def status(*options):
+            return raftcoord("status", *options, address=cluster.address)
+
+        follower = (cluster.leader() + 1) % 3
+        cluster.kill(follower)
+        with Client(cluster.address) as client:
+            Variable("ballast", client).set(bytes(830_000))
+        committed = cluster.status(cluster.leader())["commit_index"]
+        code, _, error = status("--wait-caught-up", "300ms")
+        assert (code, f"replica-{follower} has not caught up" in error) == (1, True)
+
+        cluster.restart(follower, wait=False)
+        code, output, _ = status("--wait-caught-up", "1m")
+        assert (code, output[:8], "more than 80 % full" in output) == (0, "DEGRADED", True)
+        assert cluster.status(follower)["applied_index"] >= committed
+        assert eventually(lambda: "backup failed" in status().out)
+        code, output, _ = status("--wait-caught-up", "1m", "--json")
+        assert (code, json.loads(output)["verdict"], "backup failed" in output) == (0, "degraded", True)
+        assert status("--wait-healthy", 0).code == 1
+        assert status("--wait-healthy", 0, "--wait-caught-up", 0).code == 2
+
+        for index in {0, 1, 2} - {follower}:
+            cluster.kill(index)
+        assert status("--wait-caught-up", 0).code == 1
+        cluster.kill(follower)
+        assert status("--wait-caught-up", 0).code == 3
+
+
+@pytest.mark.parametrize("limits", [("none", "unlimited"), ("1,200 s", "3")])
+def test_queue_options_accept_what_queue_status_prints(cli, limits):
+    def configure(time_limit, deliveries):
+        options = "--time-limit", time_limit, "--max-deliveries", deliveries
+        assert cli("queue", "configure", "printed", *options).code == 0
+        return re.search(
+            r"time limit +(.*)\nmax deliveries +(.*)", cli("queue", "status", "printed").out
+        ).groups()
+
+    assert configure("5", "5") == ("5 s", "5")
+    assert configure(*limits) == limits
+    assert cli("queue", "configure", "printed", "--unused-ttl", "never", "--maxsize", "None").code == 0
+    assert cli("queue", "configure", "printed", "--retry-delay", "none").code == 2
+
+
+def test_cli_warns_about_port_without_host(raftcoord):
+    with mock.patch.object(Admin, "members", return_value=[]):  # so that the number is not dialled
+        done = raftcoord("member", "list", "--address", "127.0.0.1:7400,7492")
+    assert done.code == 0
+    assert re.fullmatch(r"warning: .*HOST:7492\n", done.err)
 
 
 def test_json_option_prints_strict_json(cli, client):

@@ -75,6 +75,21 @@ def report(step: str) -> str:
     return on(f'echo "=> {step}: $({voters}) voters, count $({count})"', 2)
 
 
+def test_documented_check_rejects_key_that_only_root_can_read(tmp_path: Path) -> None:
+    (check,) = (line for line in commands("systemd", "useradd").splitlines() if "--check" in line)
+    script = f"""
+useradd --system raftcoord
+openssl req -x509 -newkey ed25519 -nodes -subj /CN=r1 -keyout /etc/tls.key -out /etc/tls.crt 2> /dev/null
+printf '%s = "%s"\\n' name r1 data_dir /srv/r1 tls_cert /etc/tls.crt tls_key /etc/tls.key >/etc/raftcoord.toml
+chmod 600 /etc/tls.key; {check} 2>&1
+chown raftcoord /etc/tls.key; {check}
+"""
+    output = run_on_machine(script, tmp_path)
+    assert re.search(r"/etc/tls.key: Permission denied\n(.*\n)*The configuration of r1 is valid", output), (
+        output
+    )
+
+
 def test_one_file_serves_deployment_restart_disk_replacement_and_restore(tmp_path: Path) -> None:
     deploy = on(commands("systemd", "useradd"), *HOSTS)
     deploy += on(commands("systemd", "--wait"), 1) + on(commands("systemd", "token add"), 1)

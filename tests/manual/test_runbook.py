@@ -26,7 +26,7 @@ FILES = sorted(
 )
 PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
 EXEMPT = {  # prefixes of commands that are not run here, with the reason
-    **dict.fromkeys(("id raftcoord ", "raftcoord serve ", "test -s "), "`test_deployment.py` runs it"),
+    **dict.fromkeys(("id raftcoord ", "runuser ", "test -s "), "`test_deployment.py` runs it"),
     "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
     "ln -sf ": "the tests already have a virtual environment",
     "install ": "`runbook.Host` sets up each host's directories, configuration and service",

@@ -48,7 +48,9 @@ from raftcoord.cli.guarded_command import (
 )
 from raftcoord.cli.options import (
     CommandWithValues,
+    CountLimit,
     Duration,
+    DurationLimit,
     address_option,
     combine_options,
     connected_client,
@@ -72,14 +74,14 @@ _PROGRESS_S: Final = 1.0
 
 _maxsize_option: Final = click.option(
     "--maxsize",
-    type=click.IntRange(min=0),
+    type=CountLimit(min=0),
     help="Queue capacity; 0 means unbounded.  [default: current setting]",
 )
 _time_limit_option: Final = click.option(
     "--time-limit",
-    type=Duration(),
-    help="How long any claim of this queue may last before its delivery fails; 0 means unlimited. Set "
-    "--max-deliveries too, or an item that hangs reaches every worker in turn. For Celery and Dramatiq, "
+    type=DurationLimit(),
+    help="How long any claim of this queue may last before its delivery fails; 0 or none means unlimited. "
+    "Set --max-deliveries too, or an item that hangs reaches every worker in turn. For Celery and Dramatiq, "
     "prefer the framework's own limit.  [default: current setting]",
 )
 
@@ -92,7 +94,7 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
     ),
     click.option(
         "--max-deliveries",
-        type=click.IntRange(min=0, max=DELIVERIES_MAX),
+        type=CountLimit(min=0, max=DELIVERIES_MAX),
         help="Maximum number of deliveries per item; 0 means unlimited.",
     ),
     click.option(
@@ -356,7 +358,7 @@ def _command_failure(code: int, stderr_tail: bytes | bytearray) -> Described:
 @_time_limit_option
 @click.option(
     "--unused-ttl",
-    type=Duration(),
+    type=DurationLimit(),
     help="Delete the queue if no client reads it for this long; 0 means never.",
 )
 @address_option

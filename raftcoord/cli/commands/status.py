@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import click
 
+from raftcoord.admin.balancer import address_of
 from raftcoord.admin.summary import summarize_all
 from raftcoord.cli.exits import CommandError, Exit
-from raftcoord.cli.operator import make_admin, make_command_formatter, operator_options
+from raftcoord.cli.operator import has_token, make_admin, make_command_formatter, operator_options
 from raftcoord.cli.options import Duration
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
@@ -40,7 +42,7 @@ _POLL_S: Final = 0.25
 
 @click.command(
     epilog="\b\nExamples:\n  raftcoord status\n  raftcoord status --json | jq .leader\n"
-    "  raftcoord status --wait-healthy 2m"
+    "  raftcoord status --wait-caught-up 2m"
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @click.option(
@@ -49,8 +51,14 @@ _POLL_S: Final = 0.25
     help="Wait up to this long until the cluster is healthy and every voter has joined and caught up. Fail "
     "otherwise.",
 )
+@click.option(
+    "--wait-caught-up",
+    type=Duration(),
+    help="Wait up to this long until there is a leader and every voter has joined and caught up. Fail "
+    "otherwise. Warnings, such as a nearly full store, are only printed. Use it in a rolling restart.",
+)
 @operator_options
-def status(as_json: bool, wait_healthy: float | None) -> int:
+def status(as_json: bool, wait_healthy: float | None, wait_caught_up: float | None) -> int:
     """Show the leader and the health of each replica.
 
     The first line is the verdict: HEALTHY, DEGRADED or UNAVAILABLE, with the reason.
@@ -64,34 +72,41 @@ def status(as_json: bool, wait_healthy: float | None) -> int:
     Exits with 1 if there is no leader or more than one cluster, and with 3 if no replica is reachable. A
     degraded cluster exits with 0, or with 1 after --wait-healthy.
     """
+    if wait_healthy is not None and wait_caught_up is not None:
+        raise click.UsageError("pass only one of --wait-healthy and --wait-caught-up")
+    wait_s = wait_healthy if wait_caught_up is None else wait_caught_up
     commands = make_command_formatter()
-    summary, problems = _diagnose(commands, wait_healthy)
+    summary, problems, obstacle = _diagnose(commands, wait_s, ignores_warnings=wait_caught_up is not None)
     reasons = [problem.text for problem in problems]
     if as_json:
         echo(json_text({**summary, "verdict": verdict_of(summary, problems).lower(), "reasons": reasons}))
     else:
         echo(escape_controls(verdict_line(summary, problems)))
         _print_clusters(summary, commands)
-    if wait_healthy is not None and reasons:
+    if wait_s is not None and obstacle:
+        state = "is not healthy" if wait_caught_up is None else "has not caught up"
         code = Exit.NO if summary["reachable"] else Exit.UNREACHABLE
-        raise CommandError(f"the cluster is not healthy after {wait_healthy:g} s: {reasons[0]}", code)
+        raise CommandError(f"the cluster {state} after {wait_s:g} s: {obstacle}", code)
     if not summary["reachable"]:
         return Exit.UNREACHABLE
     return Exit.OK if summary["leader"] is not None else Exit.NO
 
 
-def _diagnose(commands: CommandFormatter, wait_s: float | None) -> tuple[dict[str, Any], list[Problem]]:
-    """Return the summary and the problems that make it unhealthy, waiting up to `wait_s` for them to end."""
+def _diagnose(
+    commands: CommandFormatter, wait_s: float | None, *, ignores_warnings: bool
+) -> tuple[dict[str, Any], list[Problem], str]:
+    """Wait up to `wait_s`. Return the summary, its problems, and what the wait still lacks, if anything."""
     admin, deadline = make_admin(), time.monotonic() + (wait_s or 0)
     commit_index = 0
     while True:
         summary = summarize_all(admin.statuses())
-        problems = [each for each in find_problems(summary, commands) if not each.is_advisory]
-        if wait_s is not None and not problems:
+        obstacles = problems = [each for each in find_problems(summary, commands) if not each.is_advisory]
+        if wait_s is not None and (not problems or (ignores_warnings and summary["leader"] is not None)):
             # Under load, followers always trail the newest commit, so compare with the previous poll.
-            problems = catch_up_problems(summary, commit_index or summary["commit_index"])
-        if not problems or time.monotonic() >= deadline:
-            return summary, problems
+            obstacles = catch_up_problems(summary, commit_index or summary["commit_index"])
+            problems = [*problems, *obstacles]
+        if not obstacles or time.monotonic() >= deadline:
+            return summary, problems, obstacles[0].text if obstacles else ""
         commit_index = summary["commit_index"] if summary["leader"] else 0
         time.sleep(_POLL_S)
 
@@ -114,7 +129,9 @@ def _print_clusters(summary: dict[str, Any], commands: CommandFormatter) -> None
         return
     console = table_console()
     for cluster in summary["clusters"]:
-        _print_summary(cluster, commands)
+        # Commands refuse addresses that lead to several clusters.
+        addresses = dict.fromkeys(address_of(row["address"]) for row in cluster["replicas"])
+        _print_summary(cluster, replace(commands, address=",".join(addresses)))
         console.print()
     for row in summary["replicas"]:
         console.print(
@@ -129,6 +146,7 @@ def _print_summary(
     summary: dict[str, Any], commands: CommandFormatter = DEFAULT_FORMATTER, full_prefixes: Sequence[str] = ()
 ) -> None:
     rows = summary["replicas"]
+    commands = replace(commands, lacks_token=summary["access"] == "closed" and not has_token())
     table = make_table(_COLUMNS)
     for row in rows:
         is_stale = not row["reachable"] and is_stale_address(summary, row)
@@ -139,7 +157,7 @@ def _print_summary(
     console = table_console()
     console.print(table)
     if summary["reachable"]:
-        console.print(f"\n{_format_summary(summary)}")
+        console.print(f"\n{commands.complete(_format_summary(summary))}")
     for problem in find_problems(summary, commands, full_prefixes=full_prefixes):
         # If no replica responded, the address or the token is not worth repeating.
         text = commands.complete(problem.text) if summary["reachable"] else problem.text

@@ -189,7 +189,7 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         if self.since_backup_s is not None and self.since_backup_s >= BACKUP_WARNING_S:
             age = _format_duration(self.since_backup_s)
             text = f"the latest backup is {age} old" if self.has_backup else f"no backup was taken in {age}"
-            advice = "" if backups.failures else ". Set `backup_dir`, or run `raftcoord backup` every night"
+            advice = "" if backups.failures else ". Set `backup_dir`, or run `raftcoord backup FILE` daily"
             yield "backup", text + advice
 
 

@@ -105,6 +105,13 @@ def test_wait_healthy_is_stricter_than_verdict(
     assert (not catch_up_problems(summary, summary["commit_index"])) == passes
 
 
+@pytest.mark.parametrize("stopped", [0, 1])
+def test_stopped_replica_has_not_caught_up(healthy: Statuses, stopped: int) -> None:
+    statuses = [{**each, "problem": "disk full"} if n == stopped else each for n, each in enumerate(healthy)]
+    summary = summarize({each["name"]: each for each in statuses})
+    assert catch_up_problems(summary, summary["commit_index"])
+
+
 def test_leader_that_only_peers_reach_is_unavailable(healthy: Statuses) -> None:
     leader, *followers = healthy
     expected = f"UNAVAILABLE: The leader {leader['name']} does not respond at {leader['leader_address']}"
