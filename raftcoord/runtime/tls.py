@@ -132,7 +132,7 @@ class Certificate:
     def _use(self, contents: tuple[bytes, ...]) -> None:
         if contents == self._contents:
             return
-        self._contexts = _build_contexts(self.files, *contents)
+        self._contexts = _build_contexts(*contents, files=self.files)
         is_reload, self._contents = self._contents is not None, contents
         _last_loaded.update(zip(self._paths, contents, strict=True))
         self._expiries = self._find_expiries(*contents)
@@ -246,7 +246,7 @@ def _read_file(path: str) -> bytes:
 
 
 def _build_contexts(
-    files: TlsFiles, cert: bytes, key: bytes, ca: bytes
+    cert: bytes, key: bytes, ca: bytes, *, files: TlsFiles = NO_FILES
 ) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the server and client contexts. Raises ValueError, which names the unusable file."""
     if not cert:
