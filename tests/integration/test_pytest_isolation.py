@@ -1,5 +1,6 @@
 """The pytest plugin keeps an application's module-level objects away from its real cluster."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -7,6 +8,7 @@ import sys
 import pytest
 
 from raftcoord import Client
+from raftcoord.testing.environment import EarlyCluster
 
 pytestmark = pytest.mark.slow
 
@@ -71,3 +73,10 @@ def test_env_fixture_warns_about_client_of_another_cluster(cluster, tmp_path):
 
 def test_missing_client_error_names_cluster_option(tmp_path):
     assert "pytest --raftcoord-cluster" in run_pytest(tmp_path, "")[1]
+
+
+def test_cluster_option_closes_every_client_of_its_namespace():
+    with contextlib.ExitStack() as cleanup:
+        EarlyCluster(cleanup)
+        clients = [Client(), Client()]
+    assert all(client.closed for client in clients)

@@ -81,6 +81,23 @@ async def test_admin_commands_reject_addresses_of_two_clusters(
         assert before == [server.engine_status().last_index for server in (copy, *servers)]
 
 
+async def test_status_of_two_clusters_lists_the_addresses_in_neither(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], refused_address: str
+) -> None:
+    waiting = make_config(tmp_path / "waiting", bootstrap="manual", found=False)
+    newcomer = ReplicaServer(waiting, Runtime(clock=LoopClock()))
+    async with original_and_copy(tmp_path) as (servers, copy):
+        await newcomer.start()
+        try:
+            address = f"{address_of(copy, *servers, newcomer)},{refused_address}"
+            assert await asyncio.to_thread(run_command, ["--address", address, "status"]) == 1
+        finally:
+            await newcomer.stop(graceful=False)
+    shown = capsys.readouterr().out
+    assert f"not in a cluster: {waiting.listen}\n" in shown
+    assert f"unreachable: {refused_address}" in shown
+
+
 async def test_admin_does_not_mistake_restored_copy_for_member_at_same_address(tmp_path: Path) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
         for server in servers:

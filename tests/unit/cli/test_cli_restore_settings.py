@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord.cli.commands import backup
+from raftcoord.cli.exits import CommandError
 from raftcoord.members.membership_log import salvage_membership
 from raftcoord.runtime import Runtime
 from tests.support.backup_helpers import EMPTY, write_backup
@@ -68,3 +69,8 @@ def test_recover_prints_a_command_that_keeps_the_peers(
 
 def test_comparison_needs_no_complete_settings() -> None:
     assert "--to NEW_DIR" in run("recover --data-dir old", {"RAFTCOORD_DATA_DIR": "data"})
+
+
+def test_comparison_reports_an_unusable_configuration_file() -> None:
+    with pytest.raises(CommandError, match="missing"):
+        run("recover --data-dir old --config missing")

@@ -265,6 +265,24 @@ def test_joiner_is_rejected_without_bootstrapped_cluster_and_member_add() -> Non
     newcomer.handshake.check_hello(member.hello(newcomer.handshake.id))
 
 
+@pytest.mark.parametrize(
+    ("is_manual", "advice"), [(False, "an empty data directory and --join"), (True, "wait to be admitted")]
+)
+def test_advice_for_late_replica_depends_on_bootstrap_mode(is_manual: bool, advice: str) -> None:
+    late = Side("d", names=["a", "d"])
+    late.bootstrap.is_manual = is_manual
+    assert advice in rejection_reason(cluster()["a"], late)
+
+
+def test_rivals_at_planned_addresses_are_bounded() -> None:
+    member, other = cluster()["a"], {name: Side(name, names=["x", "y"]) for name in "xy"}
+    greet(other["x"], other["y"])
+    hello = other["x"].hello("a")
+    for number in range(2 * NAMES_MAX):
+        member.admission.record_occupant(replace(hello, identity=f"{number:032x}"))
+    assert len(member.admission.rivals) == NAMES_MAX
+
+
 def test_bootstrapping_replica_is_rejected_by_existing_cluster() -> None:
     member = cluster()["a"]
     late = Side("d", names=["a", "d"])

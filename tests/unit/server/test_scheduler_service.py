@@ -27,7 +27,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
-from raftcoord.protocol.values import unpack_value
+from raftcoord.protocol.values import pack_value, unpack_value
 from raftcoord.server.leader.scheduler import POLL_EVERY_S, ScheduleHeap, Scheduler
 from tests.support.autojump_loop import LoopClock
 
@@ -264,3 +264,12 @@ def test_schedule_heap_discards_superseded_entries() -> None:
         agenda.set(NAME, time_ms)
     assert (len(agenda), agenda.next_ms()) == (1, 1)
     assert len(agenda._heap) < 2000
+
+
+async def test_scheduler_splits_runs_with_large_items_across_log_entries() -> None:
+    replica, item = Replica(), pack_value(bytes(100_000))
+    for name in map(pack_value, range(10)):
+        replica.send(Keep(name, Definition(JOBS, "every 1000", ALL, name, name, item)))
+    await asyncio.sleep(1.5)
+    items = [sum(len(turn.due_ms) for turn in one.turns) for one in replica.logged]
+    assert list(filter(None, items)) == [3, 3, 3, 1]  # the third item passes 256 KiB

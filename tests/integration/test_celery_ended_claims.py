@@ -1,0 +1,39 @@
+"""A Celery worker drops a prefetched task whose claim ends before the task starts."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+from celery.worker import state
+from celery.worker.request import Request
+
+from raftcoord import Admin
+from raftcoord.celery import task_start
+from tests.support.celery_apps import app_at
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+WORKER = SimpleNamespace(pool=SimpleNamespace(is_green=False))
+
+
+@pytest.mark.parametrize("is_redelivered", [False, True])
+def test_task_of_an_ended_claim_does_not_reach_the_pool(cluster, is_redelivered):
+    with app_at(cluster.address) as shop, shop.connection_for_read() as connection:
+        add, started = shop.tasks["add"], []
+        for _ in range(2):
+            add.delay(1, 2)
+        queue = connection.SimpleQueue(shop.amqp.queues["celery"])
+        held, ended = (Request(queue.get(timeout=60), app=shop, task=add) for _ in range(2))
+        task_start._pass_to_pool(lambda _, request: started.append(request), WORKER, held)
+
+        Admin(cluster.address).end_session(connection.transport.raftcoord.session_id)
+        assert eventually(lambda: connection.transport._is_session_lost)
+        redelivery = copy.copy(ended) if is_redelivered else None
+        for request in filter(None, [ended, redelivery]):
+            state.task_reserved(request)
+        task_start._pass_to_pool(lambda _, request: started.append(request), WORKER, ended)
+
+        assert started == [held]
+        assert state.requests.pop(ended.id, None) is redelivery  # `revoke` and `inspect` look there
+        state.reserved_requests.discard(redelivery or ended)
