@@ -1,14 +1,15 @@
-"""A Celery worker drops a prefetched task whose claim ends before the task starts."""
+"""A Celery worker drops a task whose claim has ended, and reports a task that fails without running."""
 
 import copy
 from types import SimpleNamespace
 
 import pytest
+from celery import signals, states
 from celery.worker import state
 from celery.worker.request import Request
 
 from raftcoord import Admin
-from raftcoord.celery import task_start
+from raftcoord.celery import main_loop, task_start
 from tests.support.celery_apps import app_at
 from tests.support.waiting import eventually
 
@@ -37,3 +38,20 @@ def test_task_of_an_ended_claim_does_not_reach_the_pool(cluster, is_redelivered)
         assert started == [held]
         assert state.requests.pop(ended.id, None) is redelivery  # `revoke` and `inspect` look there
         state.reserved_requests.discard(redelivery or ended)
+
+
+def test_failure_signal_of_a_task_that_never_ran_sees_its_stored_state(cluster):
+    def on_failure(task_id, **_):
+        seen.append(shop.AsyncResult(task_id).state)
+
+    with app_at(cluster.address) as shop, shop.connection_for_read() as connection:
+        add, seen = shop.tasks["add"], []
+        add.delay(1, 2)
+        message = connection.SimpleQueue(shop.amqp.queues["celery"]).get(timeout=60)
+        signals.task_failure.connect(on_failure)
+        try:
+            main_loop.fail_without_running(Request(message, app=shop, task=add), KeyError())
+            assert eventually(lambda: seen)
+            assert seen == [states.FAILURE]
+        finally:
+            signals.task_failure.disconnect(on_failure)
