@@ -36,7 +36,8 @@ class Election:
             return
         number = worker.new_value()
         election = await worker.objects.make_handle("Election", key, number)
-        won = await worker.call(_WIN, key, number, _campaign(worker, election, number, WAIT_S))
+        campaign = _campaign(worker, election, number, WAIT_S)
+        won = await worker.call(_WIN, key, number, campaign, requests=3)  # it also sets and deletes the value
         if won.is_ok:
             await hold(worker)
             await release(worker, election, _RESIGN, key, won)
