@@ -2,7 +2,7 @@
 
 For each workload, it records a short live run at the default rate, and repeats that history on new objects
 until it has the calls of a quarter of an hour and of an hour. It checks each in a new process, and exits with
-1 if a check exceeds its budget, grows faster than linearly, or does not return VALID.
+1 if a workload exceeds the rate, or if a check exceeds its budget, is superlinear, or does not return VALID.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from raftcoord import LocalCluster
 HOUR_S: Final = 3600
 CPU_MAX_S: Final = 120
 MEMORY_MAX_MIB: Final = 1024
+RATE_MAX: Final = 50  # the default of `--rate`
 GROWTH_MAX: Final = 6.0  # for four times the calls; a quadratic check takes 16 times as long
 _SAMPLE_S: Final = 50  # long enough for each object to get all its calls
 _LONGER_SAMPLES_S: Final = {"topic": 100}
@@ -125,6 +126,7 @@ def main() -> int:
                 f"| {hour.memory_mib:.0f} MiB | {hour.verdict} |",
                 flush=True,
             )
+            is_within_budget &= rate <= RATE_MAX
             is_within_budget &= hour.cpu_s <= min(CPU_MAX_S, GROWTH_MAX * quarter.cpu_s)
             is_within_budget &= hour.memory_mib <= MEMORY_MAX_MIB and hour.verdict == "VALID"
     return 0 if is_within_budget else 1

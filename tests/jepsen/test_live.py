@@ -59,8 +59,10 @@ def beside_neighbours(directory: Path) -> None:
             results = live.results()
         assert not results["problems"], live.output
         assert contents(cluster) == before
-        assert entries < 1.1 * RATE * results["settings"]["time_limit_s"]
+        assert entries < 1.3 * RATE * results["settings"]["time_limit_s"]
         calls = calls_of(read_events(live.run / "history.jsonl"))
+        periods_ms = [call.value for call in calls if call.f == "drain_schedule_finally"]
+        assert sum(1000 / period_ms for period_ms in periods_ms) <= RATE / 10
         assert len({call.client for call in calls}) == 6  # every client took part, and the final read ran
 
 

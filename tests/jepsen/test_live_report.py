@@ -151,7 +151,11 @@ class TestTimeline:
             History().call("acquire", True, 5).call("release", 5, 5).call("acquire", True, 4),
             "A fencing token did not increase at 12:00:05.",
         ),
-        ("barrier", History().call("barrier_wait", None, 0), "A client passed a barrier alone at 12:00:01."),
+        (
+            "barrier",
+            History().call("barrier_wait", None, kind="fail").call("barrier_wait", None, 0, process=2),
+            "A client passed a barrier alone at 12:00:03.",
+        ),
     ],
 )
 def test_live_report_leads_with_one_sentence(
