@@ -35,14 +35,14 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def unprocessed_items_stay_claimed() -> Iterator[None]:
     """The block of a batch does not requeue the items that it left unprocessed."""
-    with patched(ClaimState, is_pending=False):
+    with patched(ClaimState, start_requeue=lambda *_: None):
         yield
 
 
 @variant
 def unprocessed_items_count_a_delivery() -> Iterator[None]:
     """The client nacks the unprocessed items of a batch."""
-    with patched(ClaimState, uncounted_requeue=lambda item: Nack(item.hold.key, item.hold.fence, 0)):
+    with patched(ClaimState, _uncounted_requeue=lambda item: Nack(item.hold.key, item.hold.fence, 0)):
         yield
 
 

@@ -20,7 +20,7 @@ from typing import Self, TypeVar
 
 from raftcoord.client.releases import releases
 from raftcoord.objects.queue.client.last_failure import reason_of
-from raftcoord.objects.queue.client.validity import ClaimState
+from raftcoord.objects.queue.client.validity import ClaimState, requeue
 
 _C = TypeVar("_C")
 
@@ -28,9 +28,9 @@ _C = TypeVar("_C")
 class ClaimBatch(list[_C]):
     """A list of claims, and an async context manager that requeues the unprocessed items on exit."""
 
-    def __init__(self, claims: Iterable[_C], items: Sequence[ClaimState]) -> None:
+    def __init__(self, claims: Iterable[_C], states: Sequence[ClaimState]) -> None:
         super().__init__(claims)
-        self._items = items
+        self._states = states
 
     async def __aenter__(self) -> Self:
         return self
@@ -39,7 +39,5 @@ class ClaimBatch(list[_C]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        failure = None if error is None else reason_of(error)
-        tasks = [item.start_requeue(failure) for item in self._items if item.is_pending]
-        if tasks:
+        if tasks := requeue(self._states, None if error is None else reason_of(error)):
             await asyncio.wait(tasks)  # unlike `gather`, this leaves them running if the caller is cancelled

@@ -236,10 +236,11 @@ class Queue(TypedHandle[T]):
         headers: Mapping[str, str] | None = None,
         ttl: Timeout = None,
     ) -> bool:
-        """Append an item, waiting while the queue is full. Return True, or False if `key` is a duplicate.
+        """Append an item. Return True, or False if `key` is a duplicate.
 
         Args:
-            timeout: how long to wait for capacity; None waits indefinitely, 0 does not wait.
+            timeout: how long to wait while the queue is full or the cluster has no leader. None waits
+                indefinitely, even through an outage; 0 does not wait for capacity.
             delay: the item joins the tail this long after the queue accepts it. It counts toward `maxsize`
                 immediately.
             key: deduplication key: skip the put if an item with this key is waiting. An item taken by `get`
@@ -258,7 +259,7 @@ class Queue(TypedHandle[T]):
             LimitReached: the queue already has 1,000,000 `once_for` keys.
             UnsupportedVersion: the cluster version is too old for `priority`, `once_for`, `headers` or `ttl`;
                 run `raftcoord upgrade`.
-            CallTimeout: the queue stayed full; the item was not enqueued.
+            CallTimeout: the queue stayed full, or no leader responded; the item was not enqueued.
             OutcomeUnknown: the call timed out after it was sent; the item may have been enqueued.
             QueueClosed: the queue was closed while the call was waiting.
         """

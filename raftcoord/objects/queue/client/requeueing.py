@@ -103,7 +103,6 @@ class Requeueing:
                 if claim.last_error_code is None:  # no response, so the queue may not be empty
                     raise
                 return 0
-            item = claim._holdings
             try:
                 claimed = claim._content()[0], claim.headers
                 # Otherwise the head changed after it was listed.
@@ -111,8 +110,8 @@ class Requeueing:
                     commit = functools.partial(self._commit, claim, head[0].priority if head else 0)
                     return await self._retry_while_full(commit)
             finally:
-                if item.is_pending:
-                    await asyncio.wait([item.start_requeue()])
+                if task := claim._holdings.start_requeue():
+                    await asyncio.wait([task])
 
     async def _commit(self, claim: Claim[Any], priority: int) -> int | None:
         def move(transaction: Any) -> None:

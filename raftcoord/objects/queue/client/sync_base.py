@@ -58,8 +58,7 @@ class SyncClaim(SyncLeaseHandle):
         return self._aio.value
 
     def _aenter(self, sync_class: type[SyncClaim]) -> Self:
-        # Enter a batch's claim on the event loop, where the end of the batch may be requeueing it.
-        if self._aio._backlog is not None or not self._aio._try_enter():
+        if not self._aio._try_enter():
             self._client.run(self._aio.__aenter__())
         return self
 
@@ -72,7 +71,7 @@ class SyncClaim(SyncLeaseHandle):
         acks = self._aio._acks
         if error is not None or acks is None or not acks.add(self._aio._holdings):
             self._client.run(self._aio.__aexit__(kind, described(error), trace))
-        elif self._aio._holdings.waiting is None:  # without prefetching, no later call may overtake it
+        elif acks.is_urgent:  # no later call may overtake it
             loop_thread().before_next_call(acks.send)
 
 
@@ -89,22 +88,11 @@ class SyncClaiming(SyncHandle):
 
         return self._client.run(self._aio.claim_many(count, timeout, on_lost=on_lost), wrap)
 
-    def _claims(
-        self,
-        sync_class: type[_C],
-        timeout: Timeout,
-        *,
-        on_lost: Callable[[], object] | None,
-        ack_with_next: bool,
-        prefetch: int | None,
-    ) -> Iterator[_C]:
+    def _claims(self, sync_class: type[_C], timeout: Timeout, **options: Any) -> Iterator[_C]:
         def wrap(claim: Claim[Any] | None) -> _C | None:
             return None if claim is None else sync_class(self._client, claim)
 
-        loop = ClaimLoop[Any](
-            self._aio, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch
-        )
-        with contextlib.closing(loop):
+        with contextlib.closing(ClaimLoop[Any](self._aio, timeout, **options)) as loop:
             while (claim := self._client.run(loop.next(), wrap)) is not None:
                 yield claim
                 while (buffered := loop.take()) is not None:

@@ -1,14 +1,28 @@
-"""What a client knows about each of its claims, and how it learns that a claim was revoked.
+"""The life cycle of a claim in the client, and the checks that find revoked claims.
 
-A claim is *revoked* when it times out or is taken back. The cluster does not notify its holder, so the client
-learns that from a rejected request, or by listing the queue's claims.
+Only `ClaimState` changes a claim's `Phase`. An event leaves the phases that it does not list unchanged:
+
+    event          thread  transitions
+    on_granted     loop    UNHELD -> ACTIVE
+    defer          loop    ACTIVE -> WAITING or BUFFERED
+    read           any     WAITING -> PEEKED; STARTED -> ACTIVE
+    start          any     BUFFERED WAITING -> STARTED; PEEKED -> ACTIVE; ENTERING -> ENTERED
+    enter          any     WAITING PEEKED -> ENTERING; STARTED ACTIVE -> ENTERED
+    cancel_entry   loop    ENTERING -> WAITING; ENTERED -> ACTIVE
+    give_back      loop    BUFFERED WAITING PEEKED ENTERING -> REVOKED
+    start_requeue  loop    BUFFERED WAITING PEEKED STARTED ACTIVE -> UNHELD
+    revoke         loop    BUFFERED WAITING PEEKED ENTERING STARTED ACTIVE ENTERED -> REVOKED
+    finish         any     BUFFERED WAITING PEEKED ENTERING STARTED ACTIVE ENTERED REVOKED -> FINISHED
+    forget         loop    BUFFERED WAITING PEEKED ENTERING STARTED ACTIVE ENTERED REVOKED -> UNHELD
+
+A lost session is not a phase, because only the clock shows it in time. It ends the claim in any phase.
 
 Invariants:
   1. A claim is reported as revoked at most once, and only if the cluster has confirmed it, or if this client
-     has given the item back.
+     has given the item back. The cluster does not notify the holder, so the client has to ask.
   2. Checking a claim that is still held writes nothing to the log.
-  3. An unstarted claim is either started or given back, whichever removes it from `waiting` first. That step
-     is atomic, so a worker's thread needs no lock.
+  3. A transition is one statement without a call, so neither a thread switch nor an interrupt can split it.
+     An unstarted claim is therefore either started or given back, and a worker's thread needs no lock.
 """
 
 from __future__ import annotations
@@ -18,24 +32,18 @@ import contextlib
 import contextvars
 import math
 from collections.abc import Callable, Sequence
+from enum import IntEnum, auto
 from typing import Any, Final
 
+from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.interface import SessionAccess
 from raftcoord.objects.queue.client.last_failure import nack_operation
-from raftcoord.objects.queue.operations import (
-    REVOKED,
-    Ack,
-    Claims,
-    Extend,
-    ListedClaim,
-    Nack,
-    Reason,
-    Unclaim,
-)
-from raftcoord.protocol.errors import Code, LockLost, RaftcoordError
+from raftcoord.objects.queue.operations import REVOKED as REVOKED_PAYLOAD
+from raftcoord.objects.queue.operations import Ack, Claims, Extend, ListedClaim, Nack, Reason, Unclaim
+from raftcoord.protocol.errors import Code, LockLost, NotHolder, RaftcoordError
 from raftcoord.protocol.operation import Operation
 
 logger = get_logger(__name__)
@@ -48,47 +56,71 @@ _WAS_REVOKED: Final = (
     "timed out or was taken back, so its delivery counts as failed; catch LockLost to keep the worker "
     "running, and extend a long job's claim before its limit"
 )
+_WAS_GIVEN_BACK: Final = "was requeued unstarted, because {}; catch LockLost to keep the worker running"
+
+
+class Phase(IntEnum):
+    """Where a claim is in its life cycle. Hashing a plain `Enum` would be a call (invariant 3)."""
+
+    UNHELD = auto()  # not granted yet, or released
+    BUFFERED = auto()  # unstarted in a loop's buffer, so the application is not told if it is lost
+    WAITING = auto()  # unstarted in a batch or a broker
+    PEEKED = auto()  # read but unstarted: a broker decodes its messages early
+    ENTERING = auto()  # unstarted, and its block waits for a check
+    STARTED = auto()  # its time limit runs, but the application has not read it
+    ACTIVE = auto()  # started and read, or claimed singly
+    ENTERED = auto()  # its own block ends it
+    REVOKED = auto()  # timed out, taken back or given back; releasing it raises LockLost
+    FINISHED = auto()  # its acknowledgement is left to `acks.py`, or to the closing client
+
+
+UNHELD, BUFFERED, WAITING, PEEKED, ENTERING, STARTED, ACTIVE, ENTERED, REVOKED, FINISHED = Phase
+_UNTOUCHED: Final = frozenset({BUFFERED, WAITING, STARTED})
+_UNSTARTED: Final = frozenset({BUFFERED, WAITING, PEEKED, ENTERING})
+_PENDING: Final = _UNTOUCHED | {PEEKED, ACTIVE}
+_HELD: Final = _PENDING | {ENTERING, ENTERED}
+_OPEN: Final = _HELD | {REVOKED}
+
+_SAME: Final = {phase: phase for phase in Phase}
+_READ: Final = _SAME | {WAITING: PEEKED, STARTED: ACTIVE}
+_START: Final = _SAME | {BUFFERED: STARTED, WAITING: STARTED, PEEKED: ACTIVE, ENTERING: ENTERED}
+_ENTER: Final = _SAME | {WAITING: ENTERING, PEEKED: ENTERING, STARTED: ENTERED, ACTIVE: ENTERED}
+_CANCEL_ENTRY: Final = _SAME | {ENTERING: WAITING, ENTERED: ACTIVE}
+_GIVE_BACK: Final = _SAME | dict.fromkeys(_UNSTARTED, REVOKED)
+_REVOKE: Final = _SAME | dict.fromkeys(_HELD, REVOKED)
+_FINISH: Final = _SAME | dict.fromkeys(_OPEN, FINISHED)
+_FORGET: Final = _SAME | dict.fromkeys(_OPEN, UNHELD)
 
 
 class ClaimState(Holdings):
-    """The record of one claim, which outlives its `Claim`. Use it on the event loop, unless noted otherwise.
+    """The state machine of one claim, which outlives its `Claim`. Any thread may read its properties.
 
     Only rarely set attributes default to class attributes. Setting one can give the instance its own dict,
     which is another object for the garbage collector.
     """
 
-    # Set when the item is granted.
-    __slots__ = ("client", "hold")
+    __slots__ = ("client", "hold")  # set when the item is granted
     client: AsyncClientBase
     hold: Hold
 
     revocation: str | None = None  # why the claim ended before its session
-    on_revoked: Callable[[], object] | None = None  # stops a guarded block
-    is_void = False  # the queue was closed
     is_watched = False
+    _on_revoked: Callable[[], object] | None = None
+    _reported_session = None
 
     def __init__(self, what: str, on_lost: Callable[[], object] | None) -> None:
-        Holdings.__init__(self, what, on_lost)
-        self.is_hidden = False  # it is in a loop's buffer, so the application is not told if it is lost
-        self.is_read = False  # the application has read the item's value or headers
-        self.is_entered = False  # the claim's own block has started
-        self.is_finished = False  # its acknowledgement is queued or in flight
-        # Only for a claim from a batch; see `backlog.py`.
-        self.waiting: dict[ClaimState, bool] | None = None
-        self.is_started = False
+        # Skip the base constructor: a single hold needs no table.
+        self.what = self._what = what
+        self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
+        self.phase = UNHELD
+        self._backlog: dict[ClaimState, None] | None = None  # lists the claim while it is unstarted
         self.limit_s: float | None = None  # None until it is known; 0 without a time limit
-        self.received_at = self.extended_at = self.checked_at = 0.0
-
-    def on_granted(self, client: AsyncClientBase, hold: Hold) -> None:
-        """Record the grant. Unlike `add`, this keeps no index by owner, since a claim has a single hold."""
-        self.client, self.hold = client, hold
-        self._holds[hold] = None
-        hold.core.call_when_lost(hold, self._on_hold_lost, hold.owner)
+        self.received_at = self.extended_at = self.checked_at = math.inf  # see `backlog.py`
 
     @property
     def is_held(self) -> bool:
-        """Whether the claim has not ended, as far as the client knows. Thread-safe."""
-        return bool(self._holds) and self.revocation is None and self.hold.core.is_alive(self.hold.session)
+        """Whether the claim has not ended, as far as the client knows."""
+        return self.phase in _HELD and self.hold.core.is_alive(self.hold.session)
 
     @property
     def is_lost(self) -> bool:
@@ -98,112 +130,88 @@ class ClaimState(Holdings):
     @property
     def is_untouched(self) -> bool:
         """Whether the item came in a batch, and the application has neither read nor entered it."""
-        return self.waiting is not None and not (self.is_read or self.is_entered)
+        return self.phase in _UNTOUCHED
 
-    @property
-    def is_pending(self) -> bool:
-        """Whether the claim is held, and has no block of its own that ends it."""
-        return not self.is_entered and self.is_held
+    def on_granted(self, client: AsyncClientBase, hold: Hold) -> None:
+        self.client, self.hold, self.phase = client, hold, ACTIVE
+        hold.core.call_when_lost(hold, self._on_hold_lost, hold.owner)
+
+    def defer(self, phase: Phase, backlog: dict[ClaimState, None], received_at: float) -> None:
+        """Let a new claim wait in a backlog until its work starts."""
+        self.phase, self._backlog, backlog[self] = phase, backlog, None
+        self.received_at = self.extended_at = self.checked_at = received_at
+
+    def read(self) -> bool:
+        """Record that the application has seen the item. Return whether the claim is still unstarted."""
+        self.phase = _READ[self.phase]
+        return self.phase in _UNSTARTED
 
     def start(self) -> bool:
-        """Mark the start of the work. Return False if the claim has ended (invariant 3). Thread-safe."""
-        if self.waiting and self.waiting.pop(self, False):
-            self.is_started = True
-        return self.is_started and self.is_held
+        """Record the start of the work. Return False if the claim has ended."""
+        self.phase = _START[self.phase]
+        if self._backlog:
+            self._backlog.pop(self, None)
+        return self.is_held
+
+    def enter(self) -> bool:
+        """Leave the claim to its own block. Return False if the claim has ended, or has no item yet."""
+        self.phase = _ENTER[self.phase]
+        return self.is_held
+
+    def cancel_entry(self) -> None:
+        self.phase = _CANCEL_ENTRY[self.phase]
 
     def finish(self) -> None:
-        """End the claim, and leave its acknowledgement to `acks.py` or to the closing client. Thread-safe."""
-        self.is_finished = True
-        self._holds.clear()
-        if self.waiting:
-            self.waiting.pop(self, False)
-
-    # The interface of `Holdings`.
-
-    def _find(self, hold: Hold | None) -> Hold:
-        if not self._holds:
-            return super()._find(hold)  # raises NotHolder
-        if self.revocation is not None:
-            raise self.lost_error(self.hold)
-        return self.hold
-
-    def remove(self, hold: Hold | None = None) -> Hold:
-        if self.revocation is not None and self._holds:
-            self.forget(self.hold)
-            raise self.lost_error(self.hold)
-        return Holdings.remove(self, hold)
+        self.phase = _FINISH[self.phase]
+        if self._backlog:
+            self._backlog.pop(self, None)
 
     def forget(self, hold: Hold) -> None:
-        if self.waiting:
-            self.waiting.pop(self, False)
-        if self._holds:
-            self._holds.clear()
+        previous, self.phase = self.phase, _FORGET[self.phase]
+        if self._backlog:
+            self._backlog.pop(self, None)
+        if previous in _OPEN:
             hold.core.forget(hold)
-
-    def lost_error(self, hold: Hold) -> LockLost:
-        if self.revocation is None:
-            return super().lost_error(hold)
-        return LockLost(f"{self._what} {self.revocation}")
-
-    def _on_hold_lost(self, hold: Hold) -> None:
-        if self.waiting:
-            self.waiting.pop(self, False)
-        if not self.is_hidden:
-            super()._on_hold_lost(hold)
-
-    # Revocation.
 
     def revoke(self, reason: str = _WAS_REVOKED) -> None:
         """Record that the claim has ended although its session lives, and tell the application."""
         if self.revocation is None:
             self.revocation = reason
-            self.hold.core.forget(self.hold)
-            self._on_hold_lost(self.hold)
-            if self.on_revoked is not None:
-                self.on_revoked()
-
-    async def extend(self, for_ms: int, timeout_s: float | None = None) -> tuple[int, Any]:
-        """Send an `Extend`, and record what its response says about the claim. With 0, this only asks."""
-        hold = self.hold
-        code, payload = await hold.core.request(Extend(hold.key, hold.fence, for_ms), timeout_s, hold.session)
-        if code == Code.NOT_HOLDER and self._holds:  # otherwise this client has just ended the claim
-            if payload == REVOKED:
-                self.revoke()
-            else:
-                self.is_void = True
-        return code, payload
-
-    # Requeueing.
-
-    def uncounted_requeue(self) -> Operation[None]:
-        """Return the operation that requeues the item at once. An older cluster counts the delivery."""
-        if self.client._is_unsupported(Unclaim):
-            return Nack(self.hold.key, self.hold.fence, 0)
-        return Unclaim(self.hold.key, self.hold.fence)
+            previous, self.phase = self.phase, _REVOKE[self.phase]
+            self._report_revocation(previous)
 
     def give_back(self, why: str) -> None:
         """Requeue the item uncounted and report the claim as lost, unless it has started (invariant 3)."""
-        if self.waiting and not self.hold.core.is_closing and self.waiting.pop(self, False):
-            self.hold.core.background.start(self._release(self.uncounted_requeue()))
-            self.revoke(f"was requeued unstarted, because {why}; catch LockLost to keep the worker running")
+        if self.is_held and not self.hold.core.is_closing:
+            previous, self.phase = self.phase, _GIVE_BACK[self.phase]
+            if previous in _UNSTARTED:
+                self.revocation = _WAS_GIVEN_BACK.format(why)
+                self._report_revocation(previous)
+                self.hold.core.background.start(self._release(self._uncounted_requeue(), None))
 
-    def start_requeue(self, failure: Reason | None = None) -> asyncio.Task[None]:
-        """Requeue a pending item in the background. After a failure, an item that was read is nacked."""
-        return self.hold.core.background.start(self._requeue(failure))
+    def start_requeue(
+        self, failure: Reason | None = None, timeout_s: float | None = None
+    ) -> asyncio.Task[None] | None:
+        """Requeue the item uncounted, in the background. After a failure, an item that was read is nacked.
 
-    async def _requeue(self, failure: Reason | None) -> None:
-        hold = self.hold
-        if not self.is_pending or hold.core.is_closing:  # closing requeues the item
-            return
-        operation = self.uncounted_requeue()
-        if failure is not None and self.is_read:
+        Return None if the claim has ended, or if its own block or the closing client ends it.
+        """
+        hold, operation = self.hold, self._uncounted_requeue()
+        if self.phase not in _PENDING or not self.is_held or hold.core.is_closing:
+            return None
+        if failure is not None and not self.is_untouched:
             operation = nack_operation(self.client, hold.key, hold.fence, None, failure)
         self.forget(hold)
-        await self._release(operation)
+        return hold.core.background.start(self._release(operation, timeout_s))
 
-    async def _release(self, operation: Operation[None]) -> None:
+    def _uncounted_requeue(self) -> Operation[None]:
+        if self.client._is_unsupported(Unclaim):  # an older cluster counts the delivery
+            return Nack(self.hold.key, self.hold.fence, 0)
+        return Unclaim(self.hold.key, self.hold.fence)
+
+    async def _release(self, operation: Operation[None], timeout_s: float | None) -> None:
         try:
-            await self.client.request(operation, None, session=self.hold.session)
+            await self.client.request(operation, timeout_s, session=self.hold.session)
         except RaftcoordError as error:  # the client keeps retrying until the session ends
             self.log_failed_release(error)
 
@@ -212,11 +220,68 @@ class ClaimState(Holdings):
 
     def operation_on_close(self) -> Operation[Any] | None:
         """Return what the closing client sends for this claim, before the end of its session requeues it."""
-        if self.is_finished:
+        if self.phase is FINISHED:
             return Ack(self.hold.key, self.hold.fence)
         if self.is_untouched and not self.client._is_unsupported(Unclaim):
-            return self.uncounted_requeue()
+            return self._uncounted_requeue()
         return None
+
+    def call_when_revoked(self, function: Callable[[], object]) -> None:
+        self._on_revoked = function
+        if not self.is_watched:
+            watch([self])
+
+    async def extend(self, for_ms: int, timeout_s: float | None = None) -> tuple[int, Any]:
+        """Send an `Extend`, and record what its response says about the claim. With 0, this only asks."""
+        hold = self.hold
+        code, payload = await hold.core.request(Extend(hold.key, hold.fence, for_ms), timeout_s, hold.session)
+        if code == Code.NOT_HOLDER and self.phase in _OPEN:  # otherwise this client has just ended the claim
+            if payload == REVOKED_PAYLOAD:
+                self.revoke()
+            else:  # the queue was closed, so nothing can revoke the claim any more
+                self.limit_s, self.is_watched = 0, False
+        return code, payload
+
+    def _report_revocation(self, previous: Phase) -> None:
+        self.hold.core.forget(self.hold)
+        self._on_hold_lost(self.hold, previous)
+        if self._on_revoked is not None:
+            self._on_revoked()
+
+    # The interface of `Holdings`.
+
+    @property
+    def _holds(self) -> tuple[Hold, ...]:  # type: ignore[override]  # derived from the phase
+        return (self.hold,) if self.phase in _OPEN else ()
+
+    def _find(self, hold: Hold | None) -> Hold:
+        if (phase := self.phase) in _HELD:
+            return self.hold
+        if phase is REVOKED:
+            raise self.lost_error(self.hold)
+        raise NotHolder(f"{self._what} is not held by this handle")
+
+    def remove(self, hold: Hold | None = None) -> Hold:
+        if self.phase is REVOKED:
+            self.forget(self.hold)
+            raise self.lost_error(self.hold)
+        return Holdings.remove(self, hold)
+
+    def lost_error(self, hold: Hold) -> LockLost:
+        return LockLost(f"{self._what} {self.revocation}") if self.revocation else super().lost_error(hold)
+
+    def _on_hold_lost(self, hold: Hold, previous: Phase | None = None) -> None:
+        if self._backlog:
+            self._backlog.pop(self, None)
+        if (previous or self.phase) is not BUFFERED:
+            super()._on_hold_lost(hold)
+
+
+def requeue(
+    states: Sequence[ClaimState], failure: Reason | None = None, timeout_s: float | None = None
+) -> list[asyncio.Task[None]]:
+    """Call `start_requeue` for each claim, and return the tasks that it has started."""
+    return [task for state in states if (task := state.start_requeue(failure, timeout_s)) is not None]
 
 
 def call_on_loop(core: SessionAccess, function: Callable[[], object]) -> None:
@@ -273,7 +338,7 @@ def watch(states: Sequence[ClaimState]) -> None:
 
 def _poll_after(delay_s: float, states: Sequence[ClaimState]) -> None:
     def start() -> None:
-        held = [state for state in states if state.is_held and not state.is_void]
+        held = [state for state in states if state.is_held and state.is_watched]
         if held and not core.is_closing:
             core.background.start(_poll(held))
 
@@ -283,7 +348,7 @@ def _poll_after(delay_s: float, states: Sequence[ClaimState]) -> None:
 
 
 async def _poll(states: Sequence[ClaimState]) -> None:
-    listed = await check([state for state in states if not state.is_hidden])
+    listed = await check([state for state in states if state.phase is not BUFFERED])
     pause_s = max(POLL_S, sum(len(claim.item[0]) for claim in listed) / _POLL_BYTES_PER_S)
     left_ms = min((claim.left_ms for claim in listed if claim.left_ms is not None), default=math.inf)
     _poll_after(min(pause_s, left_ms / 1000 + _EXPIRY_LAG_S), states)
