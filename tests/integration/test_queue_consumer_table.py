@@ -229,6 +229,21 @@ def deliveries_max(cell):
     assert cell.queue.dead_letters().qsize() == 1
 
 
+def poison(cell):
+    """One job ends its worker's session on every run, like a crash. That costs the others one delivery."""
+    cell.queue.configure(deliveries_max=3, dead_letter="dead")
+    cell.put_with_stuck_job()
+    for run in (1, 2, 3):
+        cell.wait_for_stuck_run(run)
+        assert eventually(lambda: cell.queue.claimed()[0].fence == cell.stuck_claim().fence)  # "a" is done
+        others = [*cell.queue.items(), *(claim.item for claim in cell.queue.claimed()[1:])]
+        assert max(item.deliveries for item in others) <= 1
+        Admin(cell.client.address).end_session(cell.stuck_claim().session_id)
+        time.sleep(1.1)  # an unstarted claim is trusted for a second
+        cell.release(run)
+    assert eventually(lambda: cell.queue.dead_letters().qsize() == 1)
+
+
 def unused_ttl(cell):
     """A worker that is busy for longer than the TTL keeps its queue alive."""
     cell.put_with_stuck_job()
@@ -253,7 +268,7 @@ def quota(cell):
     cell.release(1)
 
 
-@pytest.mark.parametrize("control", [time_limit, take_back, pause, deliveries_max, unused_ttl, quota])
+@pytest.mark.parametrize("control", [time_limit, take_back, pause, deliveries_max, poison, unused_ttl, quota])
 def test_healthy_jobs_run_once_with_every_consumer(cluster, tmp_path, control):
     def check(name):
         with Client(cluster.address, namespace=uuid.uuid4().hex, set_as_default=False) as client:

@@ -1,4 +1,4 @@
-"""Batch claims: the list that `claim_many` returns, and the requeueing of unprocessed items.
+"""Batch claims: the list that `claim_many` returns, the requeueing of unprocessed items, and isolation.
 
 The cluster counts a delivery for every item of a batch, because it cannot know which item crashed a worker. A
 worker that is still alive knows which items it has not processed, and takes their deliveries back.
@@ -9,6 +9,8 @@ Invariants:
   2. An item that may have caused a failure keeps its delivery. Otherwise a poison item would never reach
      `deliveries_max`.
   3. A batch never ends a claim whose own block was entered: another thread or task may be inside that block.
+  4. On a queue with a delivery limit, a redelivered item is a *suspect*: it may be what crashed a worker. A
+     suspect shares no batch, so a poison item costs each other item at most one delivery.
 """
 
 from __future__ import annotations
@@ -16,13 +18,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Final, Self, TypeVar
 
+from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.releases import releases
-from raftcoord.objects.queue.client.last_failure import reason_of
+from raftcoord.objects.queue.client.backlog import Backlog
+from raftcoord.objects.queue.client.declarations import Source
+from raftcoord.objects.queue.client.last_failure import decode_failure, reason_of
 from raftcoord.objects.queue.client.validity import ClaimState, requeue
+from raftcoord.objects.queue.operations import CLAIMED_MAX, Claimed
 
 _C = TypeVar("_C")
+
+# The nack reasons with which a broker's worker says that the item did not crash it.
+REJECTED: Final = "rejected by the worker"
+RETURNED: Final = "returned unfinished by the worker"
 
 
 class ClaimBatch(list[_C]):
@@ -41,3 +51,39 @@ class ClaimBatch(list[_C]):
     ) -> None:
         if tasks := requeue(self._states, None if error is None else reason_of(error)):
             await asyncio.wait(tasks)  # unlike `gather`, this leaves them running if the caller is cancelled
+
+
+class Isolation:
+    """Separates one consumer's suspects from its other items (invariant 4).
+
+    Attributes:
+        is_limited: whether the consumer has given all its queues a delivery limit.
+        count_max: how many items to claim next. Suspects come in runs, so this drops to 1 after a split. It
+            doubles with each batch that has no suspect.
+        suspect: the claim of the latest batch, if it is a suspect.
+    """
+
+    def __init__(self, *, is_limited: bool = False) -> None:
+        self.is_limited, self.count_max = is_limited, CLAIMED_MAX
+        self.suspect: ClaimState | None = None
+
+    async def split(
+        self, granted: list[Claimed], states: list[ClaimState], sources: Sequence[Source], backlog: Backlog
+    ) -> int:
+        """Keep the claims before the first suspect, or that suspect alone. Return how many are kept."""
+        limits: dict[bytes, int | None] = {self.suspect.hold.key: True} if self.suspect else {}
+        for position in [position for position, fields in enumerate(granted) if fields[3] > 1]:
+            failure, source = decode_failure(*granted[position][5:]), sources[granted[position][0]]
+            if failure is None or failure.message not in (REJECTED, RETURNED):
+                if not (self.is_limited or source.key in limits):
+                    limits[source.key] = await backlog.read_deliveries_max(states[position], source.options)
+                if self.is_limited or limits[source.key]:
+                    break
+        else:
+            self.suspect, self.count_max = None, min(2 * self.count_max, CLAIMED_MAX)
+            return len(states)
+        self.suspect = None if position else states[0]
+        if tasks := requeue(states[position or 1 :], None, SESSION_BOUND_TIMEOUT_S):
+            self.count_max = 1
+            await asyncio.wait(tasks)  # even through an outage: an earlier crash would count the deliveries
+        return position or 1

@@ -11,8 +11,8 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
-from typing import Any, Final, TypeAlias, TypedDict
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias, TypedDict
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -184,6 +184,15 @@ class DeclaredOptions:
         """Declare the options that `configure` has just set in place of the old values."""
         self._set(options.with_defaults(self._options))
         self._accept()
+
+
+class Source(NamedTuple):
+    """The parts of a queue handle that a claim needs."""
+
+    name: Name
+    key: bytes
+    options: DeclaredOptions
+    unpack: Callable[[bytes], Any]
 
 
 def _argument_of(option: str) -> str:

@@ -10,7 +10,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue.client.batch import ClaimBatch, Isolation
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
@@ -68,7 +68,7 @@ class QueueGroup(Handle, Generic[T]):
                 raise ValueError(
                     f"{queue._what} uses a different client than the group; pass the same client= to both"
                 )
-        self._stop = StopSwitch()
+        self._stop, self._isolation = StopSwitch(), Isolation()
         self._sources = tuple(queue._sources[0] for queue in handles)
         if len({source.key for source in self._sources}) < len(handles):
             raise ValueError("a group cannot contain the same queue twice")
@@ -102,7 +102,7 @@ class QueueGroup(Handle, Generic[T]):
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> ClaimBatch[Claim[T]]:
         """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
-        return await claim_many(self, self._sources, count, timeout, on_lost)
+        return await claim_many(self, self._sources, count, timeout, on_lost, self._isolation)
 
     async def claims(
         self,
@@ -113,8 +113,7 @@ class QueueGroup(Handle, Generic[T]):
         prefetch: int | None = None,
     ) -> AsyncIterator[Claim[T]]:
         """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
-        loop = ClaimLoop[T](self, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch)
-        async with contextlib.aclosing(loop):
+        async with contextlib.aclosing(ClaimLoop[T](self, timeout, on_lost, ack_with_next, prefetch)) as loop:
             while (claim := await loop.next()) is not None:
                 yield claim
 

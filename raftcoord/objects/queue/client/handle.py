@@ -18,16 +18,17 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
-from raftcoord.objects.queue.client.batch import ClaimBatch
+from raftcoord.objects.queue import operations as ops
+from raftcoord.objects.queue.client.batch import ClaimBatch, Isolation
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
-    Source,
     amend_options,
     claim_many,
 )
 from raftcoord.objects.queue.client.declarations import (
     DeclaredOptions,
+    Source,
     configure_operation,
     get_operation,
     parse_options,
@@ -47,41 +48,9 @@ from raftcoord.objects.queue.client.listed import (
 )
 from raftcoord.objects.queue.client.requeueing import Requeueing
 from raftcoord.objects.queue.client.worker_loop import ClaimLoop, StopSwitch
-from raftcoord.objects.queue.operations import (
-    ALL,
-    CLEARED_MAX,
-    PAGE_ITEMS_MAX,
-    CancelItem,
-    Claims,
-    Clear,
-    Close,
-    ConfigureMapped,
-    Get,
-    GetMapped,
-    GetTimed,
-    Items,
-    ItemsExplained,
-    ItemsPlaced,
-    Pause,
-    Place,
-    Put,
-    PutLabelled,
-    PutMapped,
-    PutTimed,
-    Reschedule,
-    Resume,
-    Size,
-    Summarize,
-    TakeBack,
-    Unfinished,
-)
+from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Place
 from raftcoord.objects.queue.options import OptionMap
-from raftcoord.protocol.errors import (
-    CallTimeout,
-    RaftcoordError,
-    UnsupportedVersion,
-    ValueTooLarge,
-)
+from raftcoord.protocol.errors import CallTimeout, RaftcoordError, UnsupportedVersion, ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_name
@@ -132,8 +101,8 @@ class Queue(TypedHandle[T]):
 
     KIND: ClassVar[str] = "queue"
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {
-        **dict.fromkeys((Put, PutLabelled, PutTimed, PutMapped), "stayed full"),
-        **dict.fromkeys((Get, GetTimed, GetMapped), "had too few items"),
+        **dict.fromkeys((ops.Put, ops.PutLabelled, ops.PutTimed, ops.PutMapped), "stayed full"),
+        **dict.fromkeys((ops.Get, ops.GetTimed, ops.GetMapped), "had too few items"),
         **CLAIM_TIMEOUT_MESSAGES,
     }
 
@@ -168,7 +137,7 @@ class Queue(TypedHandle[T]):
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         self._declared_options = DeclaredOptions(options, self._client, self._key)
-        self._stop = StopSwitch()
+        self._stop, self._isolation = StopSwitch(), Isolation()
         self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
@@ -222,7 +191,7 @@ class Queue(TypedHandle[T]):
     async def _declare_newer_options(self, deadline: Deadline | None) -> None:
         """Set the handle's options as defaults, if a schedule's definition cannot carry all of them."""
         if isinstance(options := self._declared_options.as_defaults, OptionMap):
-            await self._call(ConfigureMapped(self._key, options), deadline)
+            await self._call(ops.ConfigureMapped(self._key, options), deadline)
 
     async def put(
         self,
@@ -338,7 +307,7 @@ class Queue(TypedHandle[T]):
             QueueClosed: the queue was closed while the call was waiting.
         """
         count = item_count(batch)
-        if count == ALL:
+        if count == ops.ALL:
             return await self._drain(timeout)
         with self._declared_options as options:
             try:
@@ -392,7 +361,7 @@ class Queue(TypedHandle[T]):
         while True:
             try:
                 with self._declared_options as options:
-                    operation = get_operation(self._key, ALL, options, wait=False)
+                    operation = get_operation(self._key, ops.ALL, options, wait=False)
                     blobs = await self._call(operation, deadline.left_s())
             except RaftcoordError as error:
                 if not items:
@@ -435,7 +404,7 @@ class Queue(TypedHandle[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        A redelivered item on its last delivery (see `deliveries_max`) is returned alone.
+        With `deliveries_max`, a redelivered item is returned alone, and the next few batches are smaller.
 
         An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
         whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
@@ -450,7 +419,7 @@ class Queue(TypedHandle[T]):
             QueueClosed: the queue was closed while the call was waiting.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        return await claim_many(self, self._sources, count, timeout, on_lost)
+        return await claim_many(self, self._sources, count, timeout, on_lost, self._isolation)
 
     async def claims(
         self,
@@ -482,8 +451,7 @@ class Queue(TypedHandle[T]):
         Raises:
             CallTimeout: no replica responded within the timeout.
         """
-        loop = ClaimLoop[T](self, timeout, on_lost=on_lost, ack_with_next=ack_with_next, prefetch=prefetch)
-        async with contextlib.aclosing(loop):
+        async with contextlib.aclosing(ClaimLoop[T](self, timeout, on_lost, ack_with_next, prefetch)) as loop:
             while (claim := await loop.next()) is not None:
                 yield claim
 
@@ -508,22 +476,22 @@ class Queue(TypedHandle[T]):
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        count, part = 0, CLEARED_MAX
-        while part == CLEARED_MAX:
-            part = await self._call(Clear(self._key, CLEARED_MAX), timeout)
+        count, part = 0, ops.CLEARED_MAX
+        while part == ops.CLEARED_MAX:
+            part = await self._call(ops.Clear(self._key, ops.CLEARED_MAX), timeout)
             count += part
         return count
 
     async def qsize(self, timeout: Timeout = None) -> int:
         """Return the number of waiting and delayed items. Claimed items are not counted."""
-        return await self._call(Size(self._key), timeout)
+        return await self._call(ops.Size(self._key), timeout)
 
     async def unfinished(self, timeout: Timeout = None) -> int:
         """Return the number of waiting, delayed and claimed items. `join` waits until this is 0.
 
         A recent `get` or `claim` counts as one more item until its client has confirmed the response.
         """
-        return await self._call(Unfinished(self._key), timeout)
+        return await self._call(ops.Unfinished(self._key), timeout)
 
     async def items(self, timeout: Timeout = None, *, delayed: bool = False) -> AsyncIterator[QueueItem[T]]:
         """Iterate over the waiting items in delivery order, without consuming them.
@@ -540,11 +508,9 @@ class Queue(TypedHandle[T]):
             CallTimeout: no replica responded in time.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        page = await self._page(None, timeout, delayed=delayed)
-        for item in page.items:
-            yield item
-        while page.cursor is not None:
-            page = await self._page(page.cursor, timeout, delayed=delayed)
+        page: ItemPage[T] | None = None
+        while page is None or page.cursor is not None:
+            page = await self._page(page.cursor if page else None, timeout, delayed=delayed)
             for item in page.items:
                 yield item
 
@@ -554,7 +520,9 @@ class Queue(TypedHandle[T]):
         """Fetch the page after the cursor `place`, or the first page if it is None."""
         arguments = self._key, items_max, place, bool(delayed)
         try:
-            result = await self._call_newest((ItemsPlaced, ItemsExplained, Items), arguments, timeout)
+            result = await self._call_newest(
+                (ops.ItemsPlaced, ops.ItemsExplained, ops.Items), arguments, timeout
+            )
         except UnsupportedVersion:
             raise UnsupportedVersion(f"{self._what} {LISTING_UNSUPPORTED}") from None
         return decode_page(result, self._unpack_now)
@@ -573,7 +541,7 @@ class Queue(TypedHandle[T]):
         claimed: list[ClaimedItem[T]] = []
         after: int | None = 0
         while after is not None and len(claimed) < count_max:
-            operation = Claims(self._key, min(PAGE_ITEMS_MAX, count_max - len(claimed)), after)
+            operation = ops.Claims(self._key, min(PAGE_ITEMS_MAX, count_max - len(claimed)), after)
             after, listed = await self._call(operation, timeout)
             claimed += decode_claims(listed, self._unpack_now)
         return claimed
@@ -584,7 +552,7 @@ class Queue(TypedHandle[T]):
         Raises:
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        return decode_status(await self._call(Summarize(self._key), timeout))
+        return decode_status(await self._call(ops.Summarize(self._key), timeout))
 
     async def take_back(self, fence: int, timeout: Timeout = None, *, delay: Timeout = None) -> bool:
         """End any worker's claim as a failed delivery. Return False if the claim had already ended.
@@ -600,7 +568,7 @@ class Queue(TypedHandle[T]):
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         delay_ms = None if delay is None else parse_delay_ms(delay, what="delay")
-        operation = TakeBack(self._key, checked_count(fence, SEQUENCE_MAX, "fence"), delay_ms)
+        operation = ops.TakeBack(self._key, checked_count(fence, SEQUENCE_MAX, "fence"), delay_ms)
         return await self._call(operation, timeout)
 
     async def cancel(
@@ -617,7 +585,7 @@ class Queue(TypedHandle[T]):
         Raises:
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        return await self._call(CancelItem(self._key, _one_item(key, id)), timeout)
+        return await self._call(ops.CancelItem(self._key, _one_item(key, id)), timeout)
 
     async def reschedule(
         self, delay: Timeout, *, key: Name | None = None, id: str | None = None, timeout: Timeout = None
@@ -626,7 +594,7 @@ class Queue(TypedHandle[T]):
 
         The item gets a new `id`. What is left of its `ttl` starts again when the delay ends.
         """
-        operation = Reschedule(self._key, _one_item(key, id), parse_delay_ms(delay, what="delay"))
+        operation = ops.Reschedule(self._key, _one_item(key, id), parse_delay_ms(delay, what="delay"))
         return await self._call(operation, timeout)
 
     async def pause(self, timeout: Timeout = None) -> bool:
@@ -638,11 +606,11 @@ class Queue(TypedHandle[T]):
         Raises:
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        return await self._call(Pause(self._key), timeout)
+        return await self._call(ops.Pause(self._key), timeout)
 
     async def resume(self, timeout: Timeout = None) -> bool:
         """Deliver items again after `pause`. Return False if the queue was not paused."""
-        return await self._call(Resume(self._key), timeout)
+        return await self._call(ops.Resume(self._key), timeout)
 
     async def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
         """Return this queue's dead-letter queue, or None if it has none.
@@ -699,7 +667,7 @@ class Queue(TypedHandle[T]):
 
         A later operation on the same name creates a new, empty queue.
         """
-        await self._call(Close(self._key), timeout)
+        await self._call(ops.Close(self._key), timeout)
 
 
 def _one_item(key: Name | None, item_id: str | None) -> bytes | Place:
@@ -719,7 +687,7 @@ def may_have_more(blobs: list[bytes]) -> bool:
 def item_count(batch: bool | int) -> int:
     """Return the count for a `get` with this `batch`, or `ALL`. Raises TypeError or ValueError."""
     if type(batch) is bool:
-        return ALL if batch else 1
+        return ops.ALL if batch else 1
     if type(batch) is not int:
         raise TypeError(f"batch must be a bool or an int, not {type(batch).__qualname__}")
     if not 1 <= batch <= BATCH_ITEMS_MAX:

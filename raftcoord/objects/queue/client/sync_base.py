@@ -14,7 +14,7 @@ from raftcoord.objects.queue.client.claim_handle import Claim
 from raftcoord.objects.queue.client.group_handle import QueueGroup
 from raftcoord.objects.queue.client.handle import Queue
 from raftcoord.objects.queue.client.last_failure import described
-from raftcoord.objects.queue.client.listed import QueueItem
+from raftcoord.objects.queue.client.listed import ItemPage, QueueItem
 from raftcoord.objects.queue.client.requeueing import Requeueing
 from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.sync.client import SyncClientBase
@@ -114,10 +114,9 @@ class SyncQueue(SyncTypedHandle, SyncClaiming):
         return unpack_all(self._read, [item.blob for item in result])
 
     def _items(self, timeout: Timeout, *, delayed: bool) -> Iterator[QueueItem[Any]]:
-        page = self._client.run(self._aio._page(None, timeout, delayed=delayed))
-        yield from page.items
-        while page.cursor is not None:
-            page = self._client.run(self._aio._page(page.cursor, timeout, delayed=delayed))
+        page: ItemPage[Any] | None = None
+        while page is None or page.cursor is not None:
+            page = self._client.run(self._aio._page(page.cursor if page else None, timeout, delayed=delayed))
             yield from page.items
 
     def _requeue_dead_letters(

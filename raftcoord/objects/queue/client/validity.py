@@ -113,7 +113,7 @@ class ClaimState(Holdings):
         self.what = self._what = what
         self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
         self.phase = UNHELD
-        self._backlog: dict[ClaimState, None] | None = None  # lists the claim while it is unstarted
+        self._backlog: dict[ClaimState, None] = {}  # lists the claim while it is unstarted
         self.limit_s: float | None = None  # None until it is known; 0 without a time limit
         self.received_at = self.extended_at = self.checked_at = math.inf  # see `backlog.py`
 
@@ -149,8 +149,7 @@ class ClaimState(Holdings):
     def start(self) -> bool:
         """Record the start of the work. Return False if the claim has ended."""
         self.phase = _START[self.phase]
-        if self._backlog:
-            self._backlog.pop(self, None)
+        self._backlog.pop(self, None)
         return self.is_held
 
     def enter(self) -> bool:
@@ -163,15 +162,13 @@ class ClaimState(Holdings):
 
     def finish(self) -> None:
         self.phase = _FINISH[self.phase]
-        if self._backlog:
-            self._backlog.pop(self, None)
+        self._backlog.pop(self, None)
 
-    def forget(self, hold: Hold) -> None:
+    def forget(self, hold: Hold | None = None) -> None:
         previous, self.phase = self.phase, _FORGET[self.phase]
-        if self._backlog:
-            self._backlog.pop(self, None)
+        self._backlog.pop(self, None)
         if previous in _OPEN:
-            hold.core.forget(hold)
+            self.hold.core.forget(self.hold)
 
     def revoke(self, reason: str = _WAS_REVOKED) -> None:
         """Record that the claim has ended although its session lives, and tell the application."""
@@ -187,7 +184,7 @@ class ClaimState(Holdings):
             if previous in _UNSTARTED:
                 self.revocation = _WAS_GIVEN_BACK.format(why)
                 self._report_revocation(previous)
-                self.hold.core.background.start(self._release(self._uncounted_requeue(), None))
+                self._start_release(self._uncounted_requeue(), None)
 
     def start_requeue(
         self, failure: Reason | None = None, timeout_s: float | None = None
@@ -201,19 +198,26 @@ class ClaimState(Holdings):
             return None
         if failure is not None and not self.is_untouched:
             operation = nack_operation(self.client, hold.key, hold.fence, None, failure)
-        self.forget(hold)
-        return hold.core.background.start(self._release(operation, timeout_s))
+        self.forget()
+        return self._start_release(operation, timeout_s)
 
     def _uncounted_requeue(self) -> Operation[None]:
         if self.client._is_unsupported(Unclaim):  # an older cluster counts the delivery
             return Nack(self.hold.key, self.hold.fence, 0)
         return Unclaim(self.hold.key, self.hold.fence)
 
-    async def _release(self, operation: Operation[None], timeout_s: float | None) -> None:
-        try:
-            await self.client.request(operation, timeout_s, session=self.hold.session)
-        except RaftcoordError as error:  # the client keeps retrying until the session ends
-            self.log_failed_release(error)
+    def _start_release(self, operation: Operation[None], timeout_s: float | None) -> asyncio.Task[None]:
+        async def release() -> None:
+            try:
+                await self.client.request(operation, timeout_s, session=self.hold.session)
+                core.forget(self)
+            except RaftcoordError as error:  # the client keeps retrying until the session ends
+                if not core.is_closing:
+                    self.log_failed_release(error)
+
+        core = self.hold.core
+        core.release_on_close(self, lambda: operation)  # closing drops the requests that are unsent
+        return core.background.start(release())
 
     def log_failed_release(self, error: RaftcoordError) -> None:
         logger.warning("release_failed object=%s error=%r", self._what, error)
@@ -263,7 +267,7 @@ class ClaimState(Holdings):
 
     def remove(self, hold: Hold | None = None) -> Hold:
         if self.phase is REVOKED:
-            self.forget(self.hold)
+            self.forget()
             raise self.lost_error(self.hold)
         return Holdings.remove(self, hold)
 
@@ -271,8 +275,7 @@ class ClaimState(Holdings):
         return LockLost(f"{self._what} {self.revocation}") if self.revocation else super().lost_error(hold)
 
     def _on_hold_lost(self, hold: Hold, previous: Phase | None = None) -> None:
-        if self._backlog:
-            self._backlog.pop(self, None)
+        self._backlog.pop(self, None)
         if (previous or self.phase) is not BUFFERED:
             super()._on_hold_lost(hold)
 
