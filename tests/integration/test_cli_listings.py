@@ -1,4 +1,4 @@
-"""What the CLI's listings show of values, and what they leave out."""
+"""What the CLI's listings show of values, and what it says about a missing queue."""
 
 from __future__ import annotations
 
@@ -46,3 +46,8 @@ def test_queue_status_shortens_an_item_that_items_shows_in_full(
     with jobs.claim():
         assert "xx…\n" in cli("queue", "status", f"{prefix}a").out
         assert item in cli("queue", "items", f"{prefix}a", "--claimed").out
+
+
+def test_queue_cancel_says_that_the_queue_does_not_exist(cli: Run, prefix: str) -> None:
+    failed = cli("queue", "cancel", f"{prefix}a", "--key", "invoice-7")
+    assert (failed.code, "found no waiting item with key 'invoice-7', because" in failed.err) == (1, True)

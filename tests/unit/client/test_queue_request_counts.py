@@ -56,3 +56,9 @@ async def test_repeated_stop_cancels_the_waiting_claim_once(signals, caplog):
         assert await worker == []
         await asyncio.sleep(1)
         assert (len(peer.asked(Cancel)), caplog.messages) == (1, [])
+
+
+async def test_close_that_requeues_unstarted_items_logs_nothing(caplog):
+    async with queue_with(2) as (peer, jobs):
+        claims = await jobs.claim_many(2)
+    assert (len(peer.asked(queues.Unclaim)), caplog.messages) == (len(claims), [])
