@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
-from raftcoord.objects.variable.operations import LIMIT_MAX
+from raftcoord.objects.variable.operations import LIMIT_MAX, Reserve
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import TTL_MS_MAX
@@ -96,3 +96,19 @@ def test_partly_returned_overdraft_admits_nothing_beyond_lowered_rate_limit(harn
     for until_us in untils_us[-2:]:
         client.send(GiveBack(b"api", 10, until_us))
     assert not takes(client, 10), "80 permits are still taken"
+
+
+def test_served_reservations_stop_counting_against_the_wait_queue_bound(harness: Harness) -> None:
+    """A restored replica recounts them, so a wrong count would make replicas diverge at the bound."""
+
+    def counted() -> int:
+        return int(harness.machine._context.kinds["limits"].table[b"api"].reservations)
+
+    client = client_at(harness, 7)
+    for _ in range(5):
+        client.send(Reserve(b"api", 1, 1000, 1, HOUR_MS))
+    queued = counted()
+    harness.let_pass(2000)
+    live = counted()
+    harness.restore()
+    assert live == counted() < queued
