@@ -116,6 +116,7 @@ class LocalCluster:
             self.wait_ready()
             if host is not None:
                 self._require_token()
+                self._client_ports[0].warn_if_name_is_loopback()
         except BaseException as error:
             self.close()
             if isinstance(error, DirectoryError | OSError):

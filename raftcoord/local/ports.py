@@ -16,12 +16,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
+import re
 import socket
 import sys
 from collections.abc import Iterable
+from pathlib import Path
 
-from raftcoord.protocol.addresses import join_address
+from raftcoord.protocol.addresses import is_loopback, join_address
+
+logger = logging.getLogger(__name__)
 
 LOOPBACK = "127.0.0.1"
 _TCP_LISTEN = "0A"  # the socket state in /proc/net/tcp
@@ -48,6 +53,18 @@ class ReservedPort:
     def address(self) -> str:
         return join_address(self.host, self.port)
 
+    def warn_if_name_is_loopback(self) -> None:
+        """Warn if `host` is a name that resolves to loopback here, as Debian's /etc/hosts can arrange."""
+        bound = self._socket.getsockname()[0]
+        if is_loopback(bound) and not is_loopback(self.host):
+            logger.warning(
+                "host_is_loopback host=%s address=%s text=%r",
+                self.host,
+                bound,
+                "the name resolves to a loopback address on this machine, so other machines cannot connect. "
+                f"As the host, pass {' or '.join(_network_addresses()) or 'an IP address of this machine'}",
+            )
+
     def close(self) -> None:
         self._socket.close()
         if self._lock_socket is not None:
@@ -71,6 +88,15 @@ def _bind_lock_socket(port: int) -> socket.socket | None:
             return None  # the system does not permit abstract sockets
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)) from None
     return name
+
+
+def _network_addresses() -> list[str]:
+    """Return this machine's IPv4 addresses except loopback. Empty on systems other than Linux."""
+    try:
+        routes = Path("/proc/net/fib_trie").read_text("ascii")
+    except OSError:
+        return []
+    return sorted({each for each in re.findall(r"(\S+)\n +/32 host LOCAL", routes) if not is_loopback(each)})
 
 
 def reserve(ports: Iterable[int], host: str = LOOPBACK) -> list[ReservedPort]:

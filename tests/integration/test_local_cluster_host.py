@@ -65,3 +65,10 @@ def test_wildcard_host_is_rejected(host, monkeypatch):
     monkeypatch.delattr(LocalCluster, "_start")  # never listen there, even if the check is broken
     with pytest.raises(ValueError, match="wildcard"):
         LocalCluster(1, host=host)
+
+
+@pytest.mark.parametrize(("host", "is_warned"), [("2130706433", True), (HOST, False), ("localhost", False)])
+def test_name_that_resolves_to_loopback_warns(host, is_warned, caplog):
+    """The resolver maps this number to 127.0.0.1 without a lookup, as /etc/hosts can map a host name."""
+    with LocalCluster(1, host=host):
+        assert ("host_is_loopback" in caplog.text) == is_warned
