@@ -22,7 +22,7 @@ SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle gateway-limits jepsen jepsen-live model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle dask-differential gateway-limits jepsen jepsen-live model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -101,6 +101,9 @@ disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica
 
 dask-lifecycle: $(VENV)/.installed ## Compare with Dask's own objects through scaling, restarts and crashes (LIFECYCLE_ARGS="--seeds 3")
 	$(BIN)/python -m tests.dask.lifecycle $(LIFECYCLE_ARGS)
+
+dask-differential: $(VENV)/.installed ## Compare 200 generated programs on Dask and under redirection (DIFFERENTIAL_ARGS="--programs 50")
+	$(BIN)/python -m tests.dask.differential $(DIFFERENTIAL_ARGS)
 
 gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1 GiB, and 50 s waits through proxies
 	RAFTCOORD_TEST_FULL_SIZE=1 $(BIN)/pytest -s tests/http_api/test_http_memory.py tests/http_api/test_http_proxies.py

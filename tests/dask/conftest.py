@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import uuid
 from collections.abc import Iterator
 
@@ -10,7 +11,7 @@ import pytest
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
-from raftcoord.dask import RaftcoordPlugin
+from raftcoord.dask import RaftcoordPlugin, redirection
 from raftcoord.dask.scopes import scopes
 from raftcoord.local.local_cluster import LocalCluster
 from tests.dask.dask_world import collect_warnings, start_dask
@@ -40,6 +41,14 @@ def client(dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster) -> Iterat
 def _forget_suggested_namespace() -> Iterator[None]:
     yield
     scopes.suggest(None, is_registered=False)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _collect_handles() -> Iterator[None]:
+    """A handle in a reference cycle keeps a client with an outdated TTL open, until it is collected."""
+    yield
+    gc.collect()
+    redirection.update()
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 from collections.abc import Awaitable, Callable
@@ -26,6 +27,19 @@ def start_dask(workers: int = 2, threads_per_worker: int = 4, **options: Any) ->
         return DaskCluster(
             n_workers=workers, threads_per_worker=threads_per_worker, dashboard_address=":0", **options
         )
+
+
+@contextlib.contextmanager
+def dask_client(plugin=None, workers=1):
+    """Yield the client of a new cluster in this process. Its attribute `warned` collects warnings."""
+    with (
+        start_dask(workers, processes=False, protocol="tcp", host="127.0.0.1") as cluster,
+        Client(cluster) as client,
+    ):
+        client.warned = collect_warnings(client)
+        if plugin is not None:
+            client.register_plugin(plugin)
+        yield client
 
 
 def in_async_client(
