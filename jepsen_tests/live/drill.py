@@ -39,8 +39,7 @@ _TICK_S: Final = 0.1
 _POLL_INTERVAL_S: Final = 0.25
 _STATUS_TIMEOUT_S: Final = 1.0
 _IDLE_S: Final = 0.3  # after this long without a success, a probe tells an outage from an idle workload
-_SETTLE_S: Final = max(SESSION_TTLS_S) + 2  # under one leader, every session of the workload ends by then
-_SESSIONLESS_SETTLE_S: Final = {"register": 1.0}  # its final read does not depend on other sessions
+_SETTLE_S: Final = max(SESSION_TTLS_S) + 2  # under one leader, every abandoned session ends by then
 _FINAL_S_PER_OBJECT: Final = 0.5
 _LOG_INTERVAL_S: Final = 5.0  # between status lines, if the output is not a terminal
 _UNNOTICED: Final = "so lost writes may have gone unnoticed"
@@ -111,7 +110,12 @@ class _Drill:
         say, deployment = self._console.say, self._deployment
         say(f"Testing {deployment.address} in the namespace {deployment.namespace}.")
         say(f"If this process is killed, clean up with: {deployment.cleanup_command}")
-        client = aio.Client(deployment.address, namespace=deployment.namespace, set_as_default=False)
+        client = aio.Client(
+            deployment.address,
+            namespace=deployment.namespace,
+            session_ttl=max(SESSION_TTLS_S),
+            set_as_default=False,
+        )
         work = asyncio.create_task(self._work())
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, self._interrupt, work)
@@ -169,7 +173,6 @@ class _Drill:
 
     async def _wait_for_recovery(self) -> bool:
         """Wait until the clients have exited, and one leader has then served until their sessions ended."""
-        settle_s = _SESSIONLESS_SETTLE_S.get(self._pool.settings.workload, _SETTLE_S)
         exits = asyncio.create_task(self._pool.wait(self._recovery_s))
         deadline_s, exited_s, timeline = time.monotonic() + self._recovery_s, math.inf, self._timeline
         try:
@@ -177,9 +180,9 @@ class _Drill:
             while (now_s := time.monotonic()) < deadline_s or timeline.stable_since_s < deadline_s:
                 if exits.done():
                     exited_s = min(exited_s, now_s)
-                    if timeline.last_success_s - max(exited_s, timeline.stable_since_s) >= settle_s:
+                    if timeline.last_success_s - max(exited_s, timeline.stable_since_s) >= _SETTLE_S:
                         return True
-                    if now_s > max(deadline_s, exited_s + settle_s) + TIMEOUT_S:
+                    if now_s > max(deadline_s, exited_s + _SETTLE_S) + TIMEOUT_S:
                         break  # the leader does not serve the probes
                 await asyncio.sleep(_TICK_S)
             return False
