@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from raftcoord import AccessDenied, AuthenticationFailed, Client, RaftcoordError, Variable
+from raftcoord import AccessDenied, AuthenticationFailed, Barrier, Client, RaftcoordError, Variable
 from raftcoord.cli.removal import DELETABLE_KINDS, delete_all
 from raftcoord.client.addresses import (
     ADDRESS_ENVIRONMENT,
@@ -85,14 +85,19 @@ class Deployment:
             raise CannotStart(f"invalid RAFTCOORD_* setting: {error}") from None
 
     def delete_objects(self) -> int:
-        """Delete the namespace's objects, and return their number. Other kinds end with their sessions."""
+        """Delete the namespace's objects, and return their number. Locks and rate limits expire."""
         with self._client() as client:
-            infos = [info for info in client.names() if info.kind in DELETABLE_KINDS]
-            schedules = [info for info in infos if info.kind == "schedule"]
-            # Schedules go first, because a scheduled run would recreate its queue.
-            for some in (schedules, [info for info in infos if info.kind != "schedule"]):
-                client.run(delete_all(some, client.aio, forced=DELETABLE_KINDS))
-        return len(infos)
+            count = 0
+            for kinds in (
+                ("schedule",),
+                DELETABLE_KINDS,
+            ):  # until it is stopped, a schedule creates its queue
+                infos = [info for info in client.names() if info.kind in kinds]
+                count += sum(client.run(delete_all(infos, client.aio, forced=kinds)))
+            for info in [info for info in client.names() if info.kind == "barrier"]:
+                Barrier(1, info.name, client=client).reset()  # a broken barrier is stored until it is reset
+                count += 1
+        return count
 
     def _client(self) -> Client:
         return Client(self.address, namespace=self.namespace, timeout=TIMEOUT_S, set_as_default=False)

@@ -39,7 +39,7 @@ _TICK_S: Final = 0.1
 _POLL_INTERVAL_S: Final = 0.25
 _STATUS_TIMEOUT_S: Final = 1.0
 _IDLE_S: Final = 0.3  # after this long without a success, a probe tells an outage from an idle workload
-_SETTLE_S: Final = max(SESSION_TTLS_S) + 2  # under one leader, every abandoned session ends by then
+_EXPIRY_MARGIN_S: Final = 2.0  # under one leader, an abandoned session ends within its TTL plus this
 _FINAL_S_PER_OBJECT: Final = 0.5
 _LOG_INTERVAL_S: Final = 5.0  # between status lines, if the output is not a terminal
 _UNNOTICED: Final = "so lost writes may have gone unnoticed"
@@ -104,6 +104,7 @@ class _Drill:
         self._timeline, self._notes, self._console = Timeline(), RunNotes(), _Console()
         self._start_s = self._workload_end_s = self._recovered_s = math.inf
         self._interrupts = self._calls = 0
+        self._ttl_s = max(SESSION_TTLS_S)  # the longest TTL, which the cluster's minimum may raise
         self._read_bytes: dict[Path, int] = {}
 
     async def record(self, directory: Path) -> None:
@@ -113,12 +114,13 @@ class _Drill:
         client = aio.Client(
             deployment.address,
             namespace=deployment.namespace,
-            session_ttl=max(SESSION_TTLS_S),
+            session_ttl=self._ttl_s,
             set_as_default=False,
         )
         work = asyncio.create_task(self._work())
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            asyncio.get_running_loop().add_signal_handler(number, self._interrupt, work)
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
+                asyncio.get_running_loop().add_signal_handler(number, self._interrupt, work)
         observers = [
             asyncio.create_task(one) for one in (self._poll(client), self._probe(client), self._show())
         ]
@@ -128,12 +130,17 @@ class _Drill:
                 self._notes.doubts.append(f"the run was interrupted twice, {_UNNOTICED}")
             else:
                 finished.pop().result()  # an observer only ends with an exception
+        except Exception as error:  # or `analyze` would later pass a history that lacks the final read
+            self._notes.doubts.append(f"the run crashed ({type(error).__name__}), {_UNNOTICED}")
+            raise
         finally:
             for task in (work, *observers):
                 task.cancel()
             self._pool.close()
-            settings = self._conclude()
-            await asyncio.gather(asyncio.to_thread(self._clean_up), client.close())
+            try:
+                settings = self._conclude()
+            finally:
+                await asyncio.gather(asyncio.to_thread(self._clean_up), client.close())
             save(directory, settings, self._notes)
         say(f"Checking the history. To repeat that later: python -m jepsen_tests analyze {directory}")
 
@@ -179,10 +186,10 @@ class _Drill:
             # A leader that is stable at the deadline gets the time that it needs.
             while (now_s := time.monotonic()) < deadline_s or timeline.stable_since_s < deadline_s:
                 if exits.done():
-                    exited_s = min(exited_s, now_s)
-                    if timeline.last_success_s - max(exited_s, timeline.stable_since_s) >= _SETTLE_S:
+                    exited_s, settle_s = min(exited_s, now_s), self._ttl_s + _EXPIRY_MARGIN_S
+                    if timeline.last_success_s - max(exited_s, timeline.stable_since_s) >= settle_s:
                         return True
-                    if now_s > max(deadline_s, exited_s + _SETTLE_S) + TIMEOUT_S:
+                    if now_s > max(deadline_s, exited_s + settle_s) + TIMEOUT_S:
                         break  # the leader does not serve the probes
                 await asyncio.sleep(_TICK_S)
             return False
@@ -214,6 +221,8 @@ class _Drill:
                     async with asyncio.timeout(CALL_TIMEOUT_S):
                         await aio.Variable(PROBE, client=client).delete()
                     self._timeline.add_success(time.monotonic())
+                    if core := client._cores.in_this_process():
+                        self._ttl_s = max(self._ttl_s, core.session.ttl_s)
             await asyncio.sleep(_TICK_S)
 
     async def _show(self) -> None:

@@ -20,13 +20,14 @@ WAIT_S = 240
 class LiveProcess:
     """A live run in `directory`. `settings` are its only RAFTCOORD_* variables."""
 
-    def __init__(self, directory: Path, arguments: str = "", **settings: str) -> None:
+    def __init__(self, directory: Path, arguments: str = "", wrapper: str = "env", **settings: str) -> None:
         directory.mkdir(exist_ok=True)
         self.run, self._log = directory / "run", directory / "output"
         environment = {name: text for name, text in os.environ.items() if not name.startswith("RAFTCOORD_")}
         environment |= {f"RAFTCOORD_{name.upper()}": text for name, text in settings.items()}
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
-        command = [sys.executable, "-m", "jepsen_tests", "live", "--folder", "run", *arguments.split()]
+        command = [wrapper, sys.executable, "-m", "jepsen_tests", "live", "--folder", "run"]
+        command += arguments.split()
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
 
@@ -66,7 +67,10 @@ class LiveProcess:
             time.sleep(0.1)
 
     def press_ctrl_c(self) -> None:
-        self._process.send_signal(signal.SIGINT)
+        self.send_signal(signal.SIGINT)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
 
     def exit_code(self) -> int:
         code = self._process.wait(WAIT_S)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -18,14 +20,17 @@ from jepsen_tests.__main__ import main
 from jepsen_tests.history import calls_of, read_events
 from jepsen_tests.hosts.network import missing_tools
 from jepsen_tests.hosts.replica import ROOT
+from jepsen_tests.live.timeline import Timeline
 from jepsen_tests.releases import EARLIER, is_in_git_history
-from raftcoord import Admin, Client, LocalCluster, Queue, Variable
+from jepsen_tests.run import analyze
+from raftcoord import Admin, Barrier, Client, LocalCluster, Queue, Variable
 from raftcoord.local.ports import ReservedPort
 from tests.jepsen.live_process import WAIT_S, LiveProcess
 
 pytestmark = pytest.mark.slow
 
 RATE = 30
+TTL_MS = 12_000  # longer than any TTL that a client requests
 _NAMESPACES = ("unshare", "--net", "--mount", "nft", "add", "table", "inet", "probe")
 HAS_NAMESPACES = not missing_tools() and subprocess.run(_NAMESPACES, capture_output=True).returncode == 0
 HAS_RELEASE = is_in_git_history(EARLIER[-1])
@@ -40,7 +45,9 @@ def contents(cluster: LocalCluster) -> list[Any]:
 
 def beside_neighbours(directory: Path) -> None:
     """Run every workload with a token that could harm neighbours, whose objects have the workloads' names."""
-    with LocalCluster(1, host="127.0.0.1") as cluster:
+    with LocalCluster(
+        1, host="127.0.0.1", limits={"session_ttl_ms_min": TTL_MS, "session_ttl_ms_default": TTL_MS}
+    ) as cluster:
         for namespace in (False, "app"):
             with Client(
                 cluster.address, token=cluster.token, namespace=namespace, set_as_default=False
@@ -50,8 +57,9 @@ def beside_neighbours(directory: Path) -> None:
                     Queue(f"queue{group}.0", client=own).put("job")
         before = contents(cluster)
         settings = {"address": cluster.address, "token": cluster.token or "", "namespace": "app"}
-        with LiveProcess(directory, f"--workload mixed --rate {RATE}", **settings) as live:
+        with LiveProcess(directory, f"--workload mixed --rate {RATE}", "nohup", **settings) as live:
             live.wait_for("Cause faults now")
+            live.send_signal(signal.SIGHUP)
             first = cluster.status(0)["commit_index"]
             live.wait_for_successes(120)
             entries = cluster.status(0)["commit_index"] - first
@@ -64,6 +72,10 @@ def beside_neighbours(directory: Path) -> None:
         periods_ms = [call.value for call in calls if call.f == "drain_schedule_finally"]
         assert sum(1000 / period_ms for period_ms in periods_ms) <= RATE / 10
         assert len({call.client for call in calls}) == 6  # every client took part, and the final read ran
+        last_at = max(call.called_at for call in calls if not call.is_final)
+        assert min(call.called_at for call in calls if call.is_final) - last_at > TTL_MS * 1e6
+        secret = (cluster.token or "")[-16:].encode()
+        assert not [path for path in directory.rglob("*") if path.is_file() and secret in path.read_bytes()]
 
 
 def without_recovery(directory: Path) -> None:
@@ -97,9 +109,14 @@ def interrupted_twice(directory: Path) -> None:
             directory, "--workload queue", address=cluster.address, token=cluster.token or ""
         ) as live:
             live.wait_for_successes(20)
+            [namespace] = re.findall(r"--namespace (\S+)", live.output)
+            with Client(
+                cluster.address, token=cluster.token, namespace=namespace, set_as_default=False
+            ) as client:
+                Barrier(2, "broken", client=client).abort()  # it outlives every session
             live.press_ctrl_c()
             live.wait_for("Press Ctrl-C again")
-            live.press_ctrl_c()
+            live.send_signal(signal.SIGTERM)
             assert live.results()["verdict"] == "UNKNOWN"
         assert "UNKNOWN: The run is inconclusive: the run was interrupted twice" in live.output
         assert not contents(cluster)
@@ -165,6 +182,25 @@ class TestRefusal:
     def test_live_run_needs_positive_rate(self, rate: str) -> None:
         with pytest.raises(SystemExit, match="2"):
             main(["live", f"--rate={rate}"])
+
+
+def test_crashed_live_run_cleans_up_and_is_never_valid(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def crash_once_clients_have_written(*_: object) -> list[object]:
+        events = (event for path in tmp_path.glob("client-*.jsonl") for event in read_events(path))
+        if any(event["type"] == "ok" and event["f"] == "write" for event in events):
+            raise KeyError("uptime_s")
+        return []
+
+    monkeypatch.setattr(Timeline, "add_statuses", crash_once_clients_have_written)
+    with LocalCluster(1, host="127.0.0.1") as cluster:
+        monkeypatch.setenv("RAFTCOORD_ADDRESS", cluster.address)
+        monkeypatch.setenv("RAFTCOORD_TOKEN", cluster.token or "")
+        with pytest.raises(KeyError):
+            main(["live", "--folder", str(tmp_path)])
+        assert not contents(cluster)
+    assert "inconclusive: the run crashed (KeyError)" in analyze(tmp_path).headline
 
 
 def test_live_run_keeps_to_its_namespace_and_rate_and_leaves_nothing(drills: Drills) -> None:

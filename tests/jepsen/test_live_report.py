@@ -118,6 +118,15 @@ class TestTimeline:
         assert [fault.outage_s for fault in faults] == outages
         assert (faults[0].start_s, faults[0].end_s) == (0.5, 34.5)
 
+    def test_short_event_shows_whole_gap_that_it_overlaps(self) -> None:
+        timeline = Timeline()
+        for at_s, term in ((0.2, 1), (0.4, 2), (10, 2), (11, 3)):
+            timeline.add_statuses(statuses("n1", term), at_s, at_s)
+        for at_s in (0.5, 30.5):
+            timeline.add_success(at_s)
+        faults = timeline.faults(start_s=0, recovered_s=30.5, end_s=90)
+        assert [fault.outage_s for fault in faults if fault.name == "leader change"] == [0.5, 30]
+
 
 @pytest.mark.parametrize(
     ("workload", "history", "headline"),

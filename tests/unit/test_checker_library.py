@@ -29,7 +29,7 @@ from raftcoord.testing import (
     Write,
     check,
 )
-from tests.support.history_helpers import in_turn
+from tests.support.history_helpers import done, in_turn
 
 
 def test_result_is_true_only_for_linearizable_history() -> None:
@@ -54,6 +54,19 @@ def test_violation_by_first_operation_is_explained() -> None:
     lines = check(Register(), in_turn((Read(), 1))).explain().splitlines()
     assert lines[0].startswith("not linearizable: 0 of 1")
     assert lines[-1] == "  - [0, 1] client 0: Read() -> 1"
+
+
+@pytest.mark.parametrize(("count", "last_line"), [(20, "Read() -> 2"), (21, "  ... 1 more")])
+def test_explanation_lists_linearized_and_first_blocked_operations(count: int, last_line: str) -> None:
+    reads = [done(2, 3, Read(), 2, client) for client in range(count)]
+    lines = check(Register(), [done(0, 1, Write(1), None), *reads]).explain().splitlines()
+    assert lines[2] == "  1. [0, 1] client 0: Write(value=1) -> None"
+    assert lines[-1].endswith(last_line)
+
+
+def test_read_with_unknown_outcome_keeps_register_state() -> None:
+    state = Register().initial()
+    assert [*Register().step(state, Read(), UNKNOWN)] == [state]
 
 
 @pytest.mark.parametrize(("a", "b"), [(1, 2), ([1], {"b": [2]}), ((1, []), "b")])
