@@ -75,8 +75,10 @@ class Deployment:
                 Variable(PROBE, client=client).delete()
         except (AuthenticationFailed, AccessDenied) as error:
             prefix = shlex.quote(f"{self.namespace.rpartition('/')[0]}/")
+            # The cluster would suggest a permission for this run's namespace, which no later run uses.
+            reason = f"it may not write to {prefix}" if isinstance(error, AccessDenied) else error
             raise CannotStart(
-                f"the cluster refused the token: {error}\nCreate a token for the run with "
+                f"the cluster refused the token: {reason}\nCreate a token for the run with "
                 f"`raftcoord token add drill --write {prefix}`, and set RAFTCOORD_TOKEN."
             ) from None
         except RaftcoordError as error:

@@ -128,11 +128,13 @@ def _problems(problems: Sequence[Problem], clock: WallClock) -> Iterable[str]:
             yield table(("sent", "completed", "call", "result"), [_row(one, problem, clock) for one in calls])
         yield f"<details><summary>Checker output</summary><pre>{html.escape(problem.text)}</pre></details>"
     if len(problems) > _PROBLEMS_MAX:
-        yield f"<p>{len(problems) - _PROBLEMS_MAX:,} more are in results.json.</p>"
+        yield f"<p>results.json has all {len(problems):,} problems.</p>"
 
 
 def _row(call: Call, problem: Problem, clock: WallClock) -> tuple[str, str, str, str]:
-    if call.type != "ok":
+    if call.type == "fail" and (call.error or "").endswith(" is not set"):  # a result, although it is raised
+        result = "found it unset"
+    elif call.type != "ok":
         result = "outcome unknown" if call.type == "info" else call.error or "failed"
     elif call.result is None or (
         call.result == call.value and call.f != "add"

@@ -37,7 +37,9 @@ def test_released_constants_are_unchanged(constants):
     if found := [
         line for each in releases for line in breaks(each, read_facts(each, "constants"), constants)
     ]:
-        exception = "If a constant was only renamed, or no result depends on it, say so in accepted.toml."
+        exception = (
+            "If it was only renamed, or affects no result, add it to tests/compatibility/accepted.toml."
+        )
         pytest.fail("\n".join([*found, ADVICE, exception]), pytrace=False)
 
 

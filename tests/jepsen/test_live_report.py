@@ -191,6 +191,8 @@ def test_live_report_shows_decisive_calls_before_wall_clock_timeline(tmp_path: P
         "&lt;n1&gt; to n2",
     ]
     assert sorted(parts, key=page.index) == parts
+    analyze(stored_run(tmp_path, two_writes().call("read", None, **UNSET)))
+    assert "<td>found it unset</td>" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.parametrize(
