@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import inspect
+import io
 import pickle
 import time
 from collections.abc import Iterator
@@ -24,13 +25,25 @@ CLIENT_PACKAGES: Final = ("client", "objects", "dask", "celery", "dramatiq", "br
 SESSION_TTL_S: Final = 3
 
 
+def plain_pickle(error: BaseException) -> bytes:
+    """Pickle as a process without Dask does.
+
+    Importing Dask registers tblib's reducers. Their pickles contain file paths, and load without calling the
+    constructor, which would hide a change to it.
+    """
+    pickler = pickle.Pickler(file := io.BytesIO())
+    pickler.dispatch_table = {}
+    pickler.dump(error)
+    return file.getvalue()
+
+
 class Errors(dict[str, dict[str, Any]]):
     """The pickle of each error, with what an application sees of it."""
 
     def add(self, name: str, error: BaseException) -> None:
         exported = [base.__name__ for base in type(error).__mro__ if base.__name__ in raftcoord.__all__]
         self[name] = {
-            "pickle": pickle.dumps(error),
+            "pickle": plain_pickle(error),
             "bases": exported,
             "text": str(error),
             "attributes": {key: repr(value) for key, value in vars(error).items()},

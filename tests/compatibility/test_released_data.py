@@ -140,6 +140,7 @@ def test_errors_load_as_calls_raised_them(release):
         errors = read_packed(release, "errors")
     assert "write after the session ended" in errors
     for call, recorded in errors.items():
+        assert b"tblib" not in recorded["pickle"], call  # see `plain_pickle`
         error = pickle.loads(recorded["pickle"])
         assert all(isinstance(error, getattr(raftcoord, base)) for base in recorded["bases"]), call
         assert str(error) == recorded["text"], call
