@@ -138,6 +138,19 @@ def queues(log: Writer) -> None:
     log.send(operator, queue.Get(group[0], 1, wait=False), queue.Put(full, [SMALL], wait=False))
 
 
+def idle_turns(log: Writer) -> None:
+    """Deferred queues lose their only waiter, so that their turns serve nothing."""
+    consumer, quitter, operator = log.sessions
+    abandoned = names("b/", range(3))
+    for name, count in ((A, 4100), *((name, 1) for name in abandoned)):
+        log.send(operator, queue.Put(name, [SMALL] * count), queue.Pause(name))
+    log.send(consumer, *[queue.Get(A, 1)] * 4100)
+    log.send(quitter, *(queue.Get(name, 1) for name in abandoned))
+    log.commit()
+    log.send(operator, *map(queue.Resume, (A, *abandoned)))
+    log.send(LEADER, ExpireSessions([quitter]))
+
+
 def locks(log: Writer) -> None:
     """One batch frees a lock for readers, the locks of wide requests, and a semaphore."""
     holder, waiter, other = log.sessions
@@ -197,6 +210,7 @@ def logs() -> dict[str, Log]:
         for suffix, version in versions.items()
         for scenario in (wakeups, queues, locks, permits, timers_after_outage, cleanup)
     } | {
+        "idle_turns": write(idle_turns, versions[""]),
         "timers at version 1": write(lambda log: timers(log, 10_000), 1),
         "cleanup at version 1": write(cleanup, 1),
     }
