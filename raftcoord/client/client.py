@@ -179,7 +179,7 @@ class AsyncClientBase:
 
     @releases(skip_at_exit=False)
     async def close(self) -> None:
-        """End the session, which releases its locks, and disconnect. Takes at most about a second.
+        """End the session, which releases its locks, and disconnect. In an outage, gives up after a second.
 
         Calls in progress fail. Closing a closed client does nothing.
         """

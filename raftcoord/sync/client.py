@@ -160,7 +160,7 @@ class SyncClientBase:
         self.run(self._aio.connect(timeout))
 
     def close(self) -> None:
-        """End the session, which releases its locks, and disconnect. Takes at most about a second.
+        """End the session, which releases its locks, and disconnect. In an outage, gives up after a second.
 
         Calls in progress fail. Closing a closed client does nothing.
         """
