@@ -40,6 +40,19 @@ def test_task_of_an_ended_claim_does_not_reach_the_pool(cluster, is_redelivered)
         state.reserved_requests.discard(redelivery or ended)
 
 
+def test_thread_pool_drops_a_buffered_task_that_its_closed_channel_has_requeued(cluster):
+    with app_at(cluster.address) as shop, shop.connection_for_read() as connection:
+        add, started = shop.tasks["add"], []
+        add.delay(1, 2)
+        message = connection.SimpleQueue(shop.amqp.queues["celery"]).get(timeout=60)
+        arguments = (None, (), {}, None, Request(message, app=shop, task=add).on_accepted)
+        task_start._apply_in_thread(lambda *_: started.append("held"), *arguments)
+
+        message.channel.close()  # as a worker does when it reconnects after a lost session
+        task_start._apply_in_thread(lambda *_: started.append("requeued"), *arguments)
+        assert started == ["held"]
+
+
 def test_failure_signal_of_a_task_that_never_ran_sees_its_stored_state(cluster):
     def on_failure(task_id, **_):
         seen.append(shop.AsyncResult(task_id).state)
