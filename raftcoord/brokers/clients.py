@@ -131,8 +131,6 @@ class raise_outages_as:  # noqa: N801  # like `contextlib.suppress`; cheaper tha
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, FencedLockLost):
-            error.applied = (
-                "unknown"  # an earlier attempt, which an outage interrupted, may have taken effect
-            )
+            error.applied = "unknown"  # an attempt that an outage interrupted may have taken effect
         elif isinstance(error, OUTAGES):
             raise self._kind(str(error)) from error

@@ -9,8 +9,8 @@ Invariants:
   2. An item that may have caused a failure keeps its delivery. Otherwise a poison item would never reach
      `deliveries_max`.
   3. A batch never ends a claim whose own block was entered: another thread or task may be inside that block.
-  4. On a queue with a delivery limit, a redelivered item is a *suspect*: it may be what crashed a worker. A
-     suspect shares no batch, so a poison item costs each other item at most one delivery.
+  4. On a queue with a delivery limit, a redelivered item is a *suspect*, unless its worker nacked it for a
+     fault of its own. A suspect shares no batch, so a poison item costs each other item at most one delivery.
 """
 
 from __future__ import annotations
@@ -24,15 +24,14 @@ from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.releases import releases
 from raftcoord.objects.queue.client.backlog import Backlog
 from raftcoord.objects.queue.client.declarations import Source
-from raftcoord.objects.queue.client.last_failure import decode_failure, reason_of
+from raftcoord.objects.queue.client.last_failure import bounded_reason, decode_failure, reason_of
 from raftcoord.objects.queue.client.validity import ClaimState, requeue
 from raftcoord.objects.queue.operations import CLAIMED_MAX, Claimed
 
 _C = TypeVar("_C")
 
-# The nack reasons with which a broker's worker says that the item did not crash it.
-REJECTED: Final = "rejected by the worker"
-RETURNED: Final = "returned unfinished by the worker"
+REQUEUED: Final = "requeued by the worker"  # the nack reason of a broker's worker that may be crashing
+_WHOLE_BATCH: Final = "The exception failed several items of a batch."  # ends their `details`
 
 
 class ClaimBatch(list[_C]):
@@ -49,8 +48,20 @@ class ClaimBatch(list[_C]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if tasks := requeue(self._states, None if error is None else reason_of(error)):
+        reason = None if error is None else reason_of(error)
+        if reason and sum(state.is_held and not state.is_untouched for state in self._states) > 1:
+            details = f"{reason.details.decode()}\n{_WHOLE_BATCH}"
+            reason = bounded_reason(reason.message.decode(), details, error_type=reason.error_type.decode())
+        if tasks := requeue(self._states, reason):
             await asyncio.wait(tasks)  # unlike `gather`, this leaves them running if the caller is cancelled
+
+
+def _is_suspect(fields: Claimed) -> bool:
+    """Whether a redelivered item may have crashed a worker, or have failed because of another item."""
+    if (failure := decode_failure(*fields[5:])) is None or failure.cause != "nack":
+        return True
+    is_cancelled = failure.error_type.endswith("CancelledError")  # as in a task group
+    return is_cancelled or failure.message == REQUEUED or failure.details.endswith(_WHOLE_BATCH)
 
 
 class Isolation:
@@ -72,13 +83,12 @@ class Isolation:
     ) -> int:
         """Keep the claims before the first suspect, or that suspect alone. Return how many are kept."""
         limits: dict[bytes, int | None] = {self.suspect.hold.key: True} if self.suspect else {}
-        for position in [position for position, fields in enumerate(granted) if fields[3] > 1]:
-            failure, source = decode_failure(*granted[position][5:]), sources[granted[position][0]]
-            if failure is None or failure.message not in (REJECTED, RETURNED):
-                if not (self.is_limited or source.key in limits):
-                    limits[source.key] = await backlog.read_deliveries_max(states[position], source.options)
-                if self.is_limited or limits[source.key]:
-                    break
+        for position in [index for index, one in enumerate(granted) if one[3] > 1 and _is_suspect(one)]:
+            source = sources[granted[position][0]]
+            if not (self.is_limited or source.key in limits):
+                limits[source.key] = await backlog.read_deliveries_max(states[position], source.options)
+            if self.is_limited or limits[source.key]:
+                break
         else:
             self.suspect, self.count_max = None, min(2 * self.count_max, CLAIMED_MAX)
             return len(states)

@@ -54,9 +54,7 @@ class QueueGroup(Handle, Generic[T]):
             raise ValueError(
                 f"a group must have 1 to {GROUP_QUEUES_MAX} queues, not {len(self._queue_arguments)}"
             )
-        given: list[Any] = [
-            getattr(entry, "_aio", entry) for entry in self._queue_arguments
-        ]  # unwrap synchronous queues
+        given: list[Any] = [getattr(one, "_aio", one) for one in self._queue_arguments]  # unwrap sync queues
         if None in given:
             raise TypeError("a group takes queues or queue names, not None")
         super().__init__(given[0].name if isinstance(given[0], Queue) else given[0], client)

@@ -447,7 +447,7 @@ class Queue(SyncQueue, Generic[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        With `deliveries_max`, a redelivered item is returned alone, and the next few batches are smaller.
+        With `deliveries_max`, an item is returned alone after a crash, and the next few batches are smaller.
 
         An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
         whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
