@@ -19,7 +19,9 @@ from raftcoord.dask import RaftcoordPlugin, settings
 from raftcoord.dask.futures import HOLDER_PREFIX
 from raftcoord.dask.queue import StoredQueue
 from raftcoord.dask.scheduler_plugin import ScopeKeeper
+from raftcoord.dask.variable import StoredVariable
 from tests.dask.dask_world import dask_client, in_async_client, start_dask
+from tests.support.full_store import STORE_BYTES_MAX, full_store
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -150,7 +152,9 @@ def test_cluster_with_lower_maximum_ttl_warns(caplog):
         assert "limits the session TTL to 20 s" in caplog.text
 
 
-def test_configured_address_overrides_plugin_outside_workers(raftcoord_cluster, refused_address, name):
+def test_unverifiable_configured_address_applies_with_warning(
+    raftcoord_cluster, refused_address, name, caplog
+):
     with (
         dask.config.set({"raftcoord.addresses": raftcoord_cluster.address}),
         dask_client(RaftcoordPlugin(refused_address, namespace=name, redirect=True), workers=0),
@@ -158,6 +162,25 @@ def test_configured_address_overrides_plugin_outside_workers(raftcoord_cluster, 
         ours.Variable("v").set(1)
         assert Variable("v").get(0) == 1
         assert Variable("v").__reduce__()[1][2] == (refused_address,), "workers need the plugin's address"
+    assert "dask_addresses_unverified" in caplog.text
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_configured_address_applies_only_if_it_leads_to_workers_cluster(
+    client, redirected, raftcoord_cluster, name, is_same, caplog, monkeypatch
+):
+    monkeypatch.setattr("raftcoord.dask.scheduler_plugin.CONNECT_TIMEOUT_S", 60)
+    with contextlib.ExitStack() as stack:
+        store = raftcoord_cluster if is_same else stack.enter_context(raftcoord.LocalCluster(1))
+        own = store.addresses[0]
+        stack.enter_context(dask.config.set({"raftcoord.addresses": own}))
+        for is_verified in (False, is_same):
+            with Lock("x") as lock:
+                assert not client.submit(lambda: Lock("x").acquire(blocking=False), pure=False).result()
+                assert (lock._object.client.replicas.seeds == (own,)) is is_verified
+            client.register_plugin(RaftcoordPlugin(raftcoord_cluster, namespace=name, redirect=True))
+    assert ("dask_addresses_ignored" in caplog.text) is not is_same
+    assert "dask_addresses_unverified" not in caplog.text
 
 
 def test_lock_can_be_released_in_callback(client, redirected):
@@ -211,6 +234,82 @@ def test_handle_count_survives_scheduler(redirect):
     with redirect(), contextlib.closing(Queue("x")) as producer:
         producer.put(1)
     assert consumer.qsize() == 1
+
+
+def test_close_keeps_items_of_uncounted_handles(redirect):
+    with redirect():
+        uncounted = ours.Queue("x")  # like a redirected handle of release 0.7.0
+        uncounted.put(1)
+        Queue("x").close()
+        assert uncounted.qsize() == 1
+
+        closed = Queue("y")
+        closed.close()
+        ours.Queue("y").put(1)
+        closed.close()
+        assert ours.Queue("y").qsize() == 1
+
+
+def test_close_in_full_store_keeps_items_for_consumers(caplog):
+    with (
+        raftcoord.LocalCluster(1, limits={"store_bytes_max": STORE_BYTES_MAX}) as store,
+        dask_client(RaftcoordPlugin(store, namespace="x", redirect=True), workers=0),
+        raftcoord.Client(store.address, set_as_default=False) as filler,
+    ):
+        counted = Queue("x")
+        counted.put(1)
+        with full_store(filler, is_overfull=True):
+            consumer, other = Queue("x"), Queue("x")
+            other.close(), counted.close()
+            assert consumer.get(0) == 1
+    assert "dask_queue_kept" in caplog.text
+
+
+def test_handle_with_read_only_token_keeps_items(caplog):
+    with raftcoord.LocalCluster(1, host="127.0.0.1") as store:
+        token = raftcoord.Admin(store.address, secret=store.secret).add_token("reader", read=["x/"])
+        with raftcoord.Client(store.address, token=store.token, namespace="x", set_as_default=False) as own:
+            raftcoord.Queue("x", client=own).put(1)
+        with dask_client(RaftcoordPlugin(store, namespace="x", redirect=True, token=token), workers=0):
+            queue = Queue("x")
+            queue.close()
+            assert queue.qsize() == 1
+    assert "dask_queue_handle_not_registered" in caplog.text
+
+
+def test_one_task_can_close_and_open_handles_concurrently(dask_cluster, redirected):
+    async def use(client):
+        handles = [await Queue("x") for _ in range(3)]
+        await handles[0].put(1)
+        await asyncio.gather(*(handle.close() for handle in handles))
+        last = await Queue("x")
+        assert await last.qsize() == 0
+        closing, new = last.close(), Queue("x")
+        await new.put(2)
+        await closing
+        assert await new.get(0) == 2
+
+    in_async_client(dask_cluster, use)
+
+
+def test_cancelled_write_that_took_effect_keeps_its_value(dask_cluster, redirected, monkeypatch):
+    swap, stored = StoredVariable.swap, threading.Event()
+
+    async def swap_without_response(*arguments):
+        await swap(*arguments)
+        stored.set()
+        await asyncio.Event().wait()
+
+    async def use(client):
+        setting = asyncio.ensure_future(Variable("x").set(1j))
+        assert await asyncio.to_thread(stored.wait, 60)
+        setting.cancel()
+        await asyncio.wait([setting])
+        await client.submit(int, pure=False)  # follows any unpin on the client's stream
+        assert await Variable("x").get() == 1j
+
+    monkeypatch.setattr(StoredVariable, "swap", swap_without_response)
+    in_async_client(dask_cluster, use)
 
 
 def test_asynchronous_client_counts_handles_and_passes_any_value(dask_cluster, redirected):
