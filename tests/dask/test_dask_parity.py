@@ -395,3 +395,5 @@ def test_number_in_yaml_and_unknown_key_warn(refused_address, monkeypatch, caplo
     unknown, number = caplog.messages
     assert "raftcoord.redirct is ignored" in unknown
     assert "dask_namespace_is_number" in number
+    with dask.config.set({"raftcoord.namespace": 1.10}), pytest.raises(TypeError, match="put it in quotes"):
+        RaftcoordPlugin(refused_address)

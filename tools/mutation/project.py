@@ -97,7 +97,17 @@ RAFTCOORD: Final = Project(
         "raftcoord/console": _integration("console_commands"),
         "raftcoord/dask": tuple(
             f"tests/dask/test_dask_{name}.py"
-            for name in ("async", "delivery", "fenced", "futures", "locks", "objects", "plugin")
+            for name in [
+                "async",
+                "delivery",
+                "fenced",
+                "futures",
+                "locks",
+                "objects",
+                "parity",
+                "plugin",
+                "redirection",
+            ]
         ),
         "raftcoord/demo": _integration("demo*"),
         "raftcoord/dramatiq": _integration("dramatiq_broker"),
