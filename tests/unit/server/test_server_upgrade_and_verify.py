@@ -124,7 +124,7 @@ async def test_bootstrap_waits_only_briefly_for_disconnected_initial_member() ->
     assert beginning.operations() is None
     began = LoopClock().now()
     await woken.wait()
-    assert RaiseVersion(THIS, THIS_RELEASE.name) in (beginning.operations() or ())
+    assert RaiseVersion(THIS, THIS_RELEASE.first_releases[-1]) in (beginning.operations() or ())
     assert LoopClock().now() - began < 2
 
 
