@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from raftcoord.client.timeouts import CANCEL_GRACE_S, Timeout, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, NoAnswer
 
+_T = TypeVar("_T")
 _FIRST_TIMEOUT_S_MIN: Final = 0.001
 
 
@@ -21,6 +23,7 @@ class Deadline:
         what: the subject of the error message.
     """
 
+    may_wait = True  # while False, requests do not wait for their object, but still end by the deadline
     _is_used = False
 
     def __init__(self, timeout: Timeout, now: Callable[[], float], what: str) -> None:
@@ -32,13 +35,15 @@ class Deadline:
         return f"<Deadline of {self._what} at={self._at}>"
 
     def left_s(self) -> float | None:
-        """Return the remaining seconds: None if there is no deadline, and 0 only if the timeout was 0.
+        """Return the remaining seconds: None if there is no deadline, and 0 only if the call may not wait.
 
         The first call never raises: a timeout before any request would look like a negative result.
 
         Raises:
             CallTimeout: the deadline has passed.
         """
+        if not self.may_wait:
+            return 0
         if self._at is None:
             return self.timeout_s
         left_s = self._at - self._now()
@@ -56,7 +61,19 @@ class Deadline:
             NoAnswer: the grace period after the deadline has passed too.
         """
         assert self._at is not None
-        left_s = self._at + CANCEL_GRACE_S - self._now()
+        self._is_used, left_s = True, self._at + CANCEL_GRACE_S - self._now()
         if left_s <= 0:
-            raise NoAnswer(f"{self._what}: the call timed out after {self.timeout_s:g} s without a result")
+            raise self._no_answer()
         return left_s
+
+    async def bound(self, work: Awaitable[_T]) -> _T:
+        """Await `work`. At the end of the grace period, cancel it and raise NoAnswer."""
+        self._is_used = True
+        try:
+            async with asyncio.timeout(None if self._at is None else self._at + CANCEL_GRACE_S - self._now()):
+                return await work
+        except TimeoutError:
+            raise self._no_answer() from None
+
+    def _no_answer(self) -> NoAnswer:
+        return NoAnswer(f"{self._what}: the call timed out after {self.timeout_s:g} s without a result")

@@ -181,8 +181,10 @@ class Handle:
             limit = f"{'for' if message.startswith('stayed ') else 'within'} {round(timeout_s, 3):g} s"
         return CallTimeout(f"{self._what} {message} {limit}")
 
-    def _deadline(self, timeout: Timeout) -> Deadline:
+    def _deadline(self, timeout: Timeout | Deadline) -> Deadline:
         """Return a deadline for several calls to share."""
+        if isinstance(timeout, Deadline):
+            return timeout
         return Deadline(timeout, asyncio.get_running_loop().time, self._what)
 
     def _seconds(self, timeout: Timeout) -> float | None:
@@ -222,6 +224,8 @@ class Handle:
                 operation, timeout_s = without_waiting(operation), timeout.grace_left_s()
             if timeout_s == 0:
                 operation, timeout_s = without_waiting(operation), None
+                if isinstance(timeout, Deadline) and timeout.timeout_s:
+                    timeout_s = timeout.grace_left_s()
         code, payload = await send(operation, timeout_s)
         if code:
             if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
@@ -251,7 +255,10 @@ class Handle:
             timeout_s = deadline.grace_left_s()
 
     async def _call_newest(
-        self, variants: Sequence[type[Operation[ResultT]]], arguments: tuple[Any, ...], timeout: Timeout
+        self,
+        variants: Sequence[type[Operation[ResultT]]],
+        arguments: tuple[Any, ...],
+        timeout: Timeout | Deadline,
     ) -> ResultT:
         """Call the first variant of an operation that the cluster supports. Its version may be unknown."""
         deadline = self._deadline(timeout)
@@ -296,8 +303,8 @@ def count_and_name(first: int | str, second: Name | None) -> tuple[Any, Name | N
     return (second, first) if is_name_first else (first, second)
 
 
-def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:
-    """Validate that `count` is an int from 1 to `count_max`. Raises TypeError or ValueError.
+def checked_count(count: Any, count_max: int, what: str, kind: str = "", *, count_min: int = 1) -> int:
+    """Validate that `count` is an int from `count_min` to `count_max`. Raises TypeError or ValueError.
 
     Args:
         what: the name of the argument.
@@ -308,8 +315,8 @@ def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:
         is_name = kind and isinstance(count, str) and not count.isdigit()
         order = f": pass a number and a name, as in {kind}(5, {count!r:.50})" if is_name else ""
         raise TypeError(f"{what} must be an int, not {type(count).__qualname__}{order}")
-    if not 1 <= count <= count_max:
-        raise ValueError(f"{what} must be between 1 and {count_max}, not {count}")
+    if not count_min <= count <= count_max:
+        raise ValueError(f"{what} must be between {count_min} and {count_max}, not {count}")
     return count
 
 

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
+from raftcoord.client.deadline import Deadline
 from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.releases import releases
 from raftcoord.objects.queue.client.backlog import Backlog
@@ -79,15 +80,20 @@ class Isolation:
         self.suspect: ClaimState | None = None
 
     async def split(
-        self, granted: list[Claimed], states: list[ClaimState], sources: Sequence[Source], backlog: Backlog
+        self,
+        granted: list[Claimed],
+        states: list[ClaimState],
+        sources: Sequence[Source],
+        backlog: Backlog,
+        deadline: Deadline,
     ) -> int:
         """Keep the claims before the first suspect, or that suspect alone. Return how many are kept."""
-        limits: dict[bytes, int | None] = {self.suspect.hold.key: True} if self.suspect else {}
+        limits: dict[bytes, float | None] = {self.suspect.hold.key: True} if self.suspect else {}
         for position in [index for index, one in enumerate(granted) if one[3] > 1 and _is_suspect(one)]:
-            source = sources[granted[position][0]]
-            if not (self.is_limited or source.key in limits):
-                limits[source.key] = await backlog.read_deliveries_max(states[position], source.options)
-            if self.is_limited or limits[source.key]:
+            key, declared = states[position].hold.key, sources[granted[position][0]].options
+            if not (self.is_limited or key in limits):
+                limits[key] = await deadline.bound(backlog.read_deliveries_max(states[position], declared))
+            if self.is_limited or limits[key]:
                 break
         else:
             self.suspect, self.count_max = None, min(2 * self.count_max, CLAIMED_MAX)
@@ -95,5 +101,5 @@ class Isolation:
         self.suspect = None if position else states[0]
         if tasks := requeue(states[position or 1 :], None, SESSION_BOUND_TIMEOUT_S):
             self.count_max = 1
-            await asyncio.wait(tasks)  # even through an outage: an earlier crash would count the deliveries
+            await deadline.bound(asyncio.wait(tasks))  # an earlier crash would count the deliveries
         return position or 1

@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.handle import checked_count
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms, parse_unused_ttl_ms
 from raftcoord.objects.queue.operations import (
@@ -193,6 +194,7 @@ class Source(NamedTuple):
     key: bytes
     options: DeclaredOptions
     unpack: Callable[[bytes], Any]
+    what: str
 
 
 def _argument_of(option: str) -> str:
@@ -241,13 +243,7 @@ def check_maxsize(maxsize: int | None) -> int | None:
 
 def check_count(count: int | None, count_max: int, what: str) -> int | None:
     """Validate and return an optional int from 0 to `count_max`. Raises TypeError or ValueError."""
-    if count is None:
-        return None
-    if type(count) is not int:
-        raise TypeError(f"{what} must be an int, not {type(count).__qualname__}")
-    if not 0 <= count <= count_max:
-        raise ValueError(f"{what} must be between 0 and {count_max}, not {count}")
-    return count
+    return None if count is None else checked_count(count, count_max, what, count_min=0)
 
 
 class ItemsOptions(TypedDict, total=False):

@@ -58,9 +58,7 @@ class QueueGroup(Handle, Generic[T]):
         if None in given:
             raise TypeError("a group takes queues or queue names, not None")
         super().__init__(given[0].name if isinstance(given[0], Queue) else given[0], client)
-        handles = [
-            entry if isinstance(entry, Queue) else Queue(entry, client=self._client) for entry in given
-        ]
+        handles = [one if isinstance(one, Queue) else Queue(one, client=self._client) for one in given]
         for queue in handles:
             if queue.client is not self._client:
                 raise ValueError(

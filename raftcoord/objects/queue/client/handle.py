@@ -138,7 +138,7 @@ class Queue(TypedHandle[T]):
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         self._declared_options = DeclaredOptions(options, self._client, self._key)
         self._stop, self._isolation = StopSwitch(), Isolation()
-        self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
+        self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now, self._what),)
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), **self._arguments}
@@ -690,6 +690,4 @@ def item_count(batch: bool | int) -> int:
         return ops.ALL if batch else 1
     if type(batch) is not int:
         raise TypeError(f"batch must be a bool or an int, not {type(batch).__qualname__}")
-    if not 1 <= batch <= BATCH_ITEMS_MAX:
-        raise ValueError(f"batch must be between 1 and {BATCH_ITEMS_MAX}, not {batch}")
-    return batch
+    return checked_count(batch, BATCH_ITEMS_MAX, "batch")
