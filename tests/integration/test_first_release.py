@@ -1,20 +1,20 @@
-"""A rolling upgrade from 0.1.0, then enabling authentication, while old and new clients use the cluster."""
+"""Rolling upgrades under load: from 0.1.0 with authentication enabled afterward, and from 0.7.0 and back."""
 
 from __future__ import annotations
 
-import io
+import contextlib
 import os
 import subprocess
 import sys
-import zipfile
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from jepsen_tests.releases import PUBLISHED
-from raftcoord import Admin, AuthenticationFailed, Client, Variable
+from jepsen_tests.releases import is_in_git_history, unpack
+from raftcoord import Admin, AuthenticationFailed, Client, Queue, RaftcoordError, Variable, __version__
 from raftcoord.cli.app import run
 from raftcoord.client import follower_reads
 from tests.integration.processes import CLI
@@ -24,7 +24,6 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[2]
-FIRST_RELEASE: Final = PUBLISHED["0.1.0"]
 SECRET: Final = "a secret that nobody guesses"
 
 WORK: Final = """
@@ -39,12 +38,34 @@ with Client(sys.argv[1], name="shop", session_ttl="1m") as client:
         time.sleep(0.01)
 """
 
+# Each job's acknowledgment, its result and a counter commit together, under a lock that all workers share.
+JOBS: Final = """
+import sys
+from raftcoord import Client, Lock, Queue, Variable
+
+with Client(sys.argv[1], session_ttl="5m", timeout="2m") as client:
+    number = 0
+    while not Variable("stop").get(default=False):
+        Queue("jobs").put([sys.argv[2], number])
+        number += 1
+        with Queue("jobs").claim() as claim, Lock("count") as lock:
+            count = Variable("count").get(default=0)
+
+            def finish(transaction):
+                transaction.ack(claim)
+                transaction.put(Queue("results"), [lock.fence, claim.value])
+                transaction.set(Variable("count"), count + 1)
+
+            client.transact(finish)
+    print(number)
+"""
+
 
 class Deployment:
-    """Three replicas with configuration files as in the manual, each on release 0.1.0 or the current one."""
+    """Three replicas with configuration files as in the manual, each on an old release or this one."""
 
-    def __init__(self, directory: Path, first: Path) -> None:
-        self._folder, self._first = directory, first
+    def __init__(self, directory: Path, old: Path) -> None:
+        self._folder, self._old = directory, old
         addresses = free_addresses(6)
         self._listen = dict(zip(("r1", "r2", "r3"), addresses[:3], strict=True))
         self._peers = dict(zip(self._listen, addresses[3:], strict=True))
@@ -65,7 +86,7 @@ class Deployment:
 
     def python(self, *arguments: str, is_old: bool) -> subprocess.Popen[bytes]:
         """Start Python with one of the two releases. Stderr, and a module's stdout, go to a log file."""
-        path = str(self._first if is_old else ROOT)
+        path = str(self._old if is_old else ROOT)
         with (self._folder / "output").open("ab") as output:
             return subprocess.Popen(
                 [sys.executable, *arguments],
@@ -95,15 +116,10 @@ class Deployment:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Deployment]:
-    archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", "--format=zip", FIRST_RELEASE, "raftcoord"], capture_output=True
-    )
-    if archive.returncode:
-        pytest.skip("the git history of this checkout does not include release 0.1.0")
-    with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
-        files.extractall(tmp_path / "first")
-    site = Deployment(tmp_path, tmp_path / "first")
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
+    if not is_in_git_history(request.param):
+        pytest.skip(f"the git history of this checkout does not include release {request.param}")
+    site = Deployment(tmp_path, unpack(request.param, tmp_path))
     yield site
     site.kill()
 
@@ -137,6 +153,7 @@ def count_follower_reads(client: Client) -> int:
     return answered
 
 
+@pytest.mark.parametrize("site", ["0.1.0"], indirect=True)
 def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
     site: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,5 +196,58 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
         assert Variable("count", client=client).add(1) > counted[-1]
     with pytest.raises(AuthenticationFailed, match="a token is required"), Client(site.address):
         pass
+    for name in ("r1", "r2", "r3"):
+        site.stop(name)
+
+
+def install_everywhere(site: Deployment, count: Variable[int], *, is_old: bool) -> None:
+    """Restart each replica with a release, and let it commit jobs as the leader."""
+    admin = Admin(site.address)
+
+    def leads(name: str) -> bool:
+        with contextlib.suppress(RaftcoordError):  # an election may be in progress
+            if any(one["is_leader"] and one["name"] == name for one in admin.members()):
+                return True
+            admin.transfer_leadership(name)
+        return False
+
+    for name in ("r3", "r2", "r1"):
+        site.start(name, "snapshot_log_entries = 100", is_old=is_old)
+        assert run(["--address", site.address, "status", "--wait-caught-up", "2m"]) == 0
+        assert eventually(partial(leads, name), 60)
+        target = count.get() + 20
+        assert eventually(lambda target=target: count.get() >= target, 60)
+    releases = [status["version"] for status in admin.statuses().values()]
+    assert releases == ["0.7.0" if is_old else __version__] * 3
+    assert eventually(lambda: admin.verify().same == ("r1", "r2", "r3"), 60)
+
+
+@pytest.mark.parametrize("site", ["0.7.0"], indirect=True)
+def test_loaded_cluster_upgrades_from_0_7_0_and_rolls_back(site: Deployment) -> None:
+    for name in ("r1", "r2", "r3"):
+        site.start(name, is_old=True)
+    assert eventually(site.is_healthy, 30)
+    with Client(site.address, session_ttl="5m", timeout="2m"), contextlib.ExitStack() as stack:
+        workers = {
+            name: site.python("-c", JOBS, site.address, name, is_old=name == "old") for name in ("old", "new")
+        }
+        for worker in workers.values():
+            stack.enter_context(worker)
+            stack.callback(worker.kill)
+        count: Variable[int] = Variable("count")
+        count.get(timeout="1m")
+        install_everywhere(site, count, is_old=False)
+        install_everywhere(site, count, is_old=True)
+
+        Variable("stop").set(True)
+        outputs = {name: worker.communicate(timeout=60)[0] for name, worker in workers.items()}
+        assert [worker.returncode for worker in workers.values()] == [0, 0]
+        assert all(int(output) > 0 for output in outputs.values())
+        jobs = [[name, number] for name, output in outputs.items() for number in range(int(output))]
+        fences, results = zip(*Queue("results").get(batch=True), strict=True)
+        assert sorted(results) == sorted(jobs), "a job was lost or finished twice"
+        assert count.get() == len(jobs), "two workers held the lock"
+        assert list(fences) == sorted(set(fences))
+        assert Queue("jobs").unfinished() == 0
     for name in ("r1", "r2", "r3"):
         site.stop(name)
