@@ -26,6 +26,7 @@ from random import Random
 from typing import Any, Final
 
 from raftcoord import Admin, Client, Pub, Queue, Variable
+from raftcoord.cli.app import run
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.server.config.peers import expand_ranges
@@ -271,8 +272,11 @@ class Machines:
         self._wait(lambda: any(one["problem"] for one in self._statuses()), f"{name} runs out of disk space")
 
     def _upgrade(self, name: str) -> None:
-        self.hosts[name].install_next_release()
-        self.hosts[name].restart()
+        """Install the next release, as one step of the rolling restart runbook."""
+        host = self.hosts[name]
+        host.install_next_release()
+        host.restart()
+        assert run(["status", "--wait-caught-up", str(WAIT_S), "--config", str(host.path(SETTINGS))]) == 0
 
     def _wait_for_votes(self, names: str) -> None:
         wanted = re.findall(r"\br\d\b", names)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 # Pages that leave the cluster in its initial state come first, so that the next page can reuse it.
-ORDER = ("systemd", "monitoring", "quotas", "sizing", "membership", "upgrades")
+ORDER = ("systemd", "monitoring", "quotas", "rolling-restart", "sizing", "membership", "upgrades")
 RUN_BY_TEST_PAGES = ("authentication", "tls")
 FILES = sorted(
     (file for file in (ROOT / "docs" / "operations").glob("*.md") if file.stem not in RUN_BY_TEST_PAGES),
