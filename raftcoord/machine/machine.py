@@ -250,6 +250,10 @@ class Machine:
         """Whether the next batch has deferred waiters to serve."""
         return bool(self._serving.deferred)
 
+    def would_wait(self, operation: Operation[Any]) -> bool:
+        """Whether a request for a lock or a lease would only join a wait queue now. A hint for batching."""
+        return operation.waits and self._kind_of[type(operation)].is_held(operation)
+
     def kind(self, tag: str) -> Any:
         """Return an object kind, for inspection only."""
         return self._context.kinds[tag]

@@ -192,6 +192,10 @@ class ObjectKind(ABC, Generic[_Object]):
         """
         return None
 
+    def is_held(self, operation: Any) -> bool:
+        """Whether the lock or lease that `operation` asks for is taken. False if that is costly to tell."""
+        return False
+
     def is_exempt_from_quota(self, operation: Operation[Any]) -> bool:
         """Whether a command that a quota would refuse is needed to contain the incident."""
         return False

@@ -463,6 +463,8 @@ class Frontend:
         if events.reads:
             self.barrier.run(chain.from_iterable(events.reads))
         for applied, _ in events.applied:
+            if applied.completed:
+                self.batcher.on_handoff()
             for completed in applied.completed:
                 entry = self.session_expirer.entries.get(completed.session)
                 if entry is not None and entry.connection is not None:

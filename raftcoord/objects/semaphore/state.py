@@ -70,6 +70,10 @@ class Semaphores(KindWithUnusedTtl[Semaphore]):
         self.on(Close, self._close)
         self.on_read(Status, self._status)
 
+    def is_held(self, operation: Acquire) -> bool:
+        semaphore = self.table.get(operation.name)
+        return semaphore is not None and len(semaphore.leases) >= semaphore.max_leases
+
     def _acquire(self, session: Session, sequence: int, operation: Acquire) -> Result:
         name, max_leases = operation.name, operation.max_leases
         semaphore = self.table.get(name)

@@ -36,14 +36,13 @@ _Ts = TypeVarTuple("_Ts")
 class SimClock:
     """A host's monotonic clock, which may drift relative to world time and jump forward."""
 
-    __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "jumps", "start_s", "wall_offset_s")
-
     def __init__(self, scheduler: Scheduler, *, start_s: float, rate: float) -> None:
         self._scheduler, self.start_s = scheduler, start_s
         self._local, self._since, self._rate = start_s, scheduler.now, rate
         self.elapsed_s = 0.0  # world time spent in the current iteration
         self.jumps = 0  # the number of clock jumps and process pauses
         self.wall_offset_s = 0.0  # how far the host's wall clock has been set ahead
+        self.idle_s: Callable[[], float] | None = None  # see `idle_clock_for`
 
     def __repr__(self) -> str:
         return f"<SimClock now={self.now():.6f} rate={self._rate}>"
