@@ -29,8 +29,8 @@ def _locking(hold_ms=0):
 
 @pytest.fixture
 def endings(monkeypatch):
-    """Count how each wait ends, by (reason for the wait, ending)."""
-    counts, reasons = Counter(), {}
+    """Count how each wait ends, by (reason for the wait, ending), and check that none is too long."""
+    counts, reasons, started_at, waits_s = Counter(), {}, {}, [0.0]
 
     def watch(name, ending):
         method = getattr(Batcher, name)
@@ -40,7 +40,9 @@ def endings(monkeypatch):
             result = method(batcher, *arguments)
             if batcher._is_lingering:
                 reasons[batcher] = "handoff" if batcher._next.acquires else "gather"
+                started_at.setdefault(batcher, batcher._clock.now())
             elif was_lingering:
+                waits_s.append(batcher._clock.now() - started_at.pop(batcher))
                 counts[reasons[batcher], ending(sys._getframe(1).f_code.co_name)] += 1
                 if batcher._engine._leadership.transfer is not None:
                     counts[reasons[batcher], "leadership transfer"] += 1
@@ -51,7 +53,8 @@ def endings(monkeypatch):
     watch("_lingers", lambda caller: "another command" if caller == "submit" else "timeout")
     watch("_stop_lingering", lambda caller: "full batch" if caller == "submit" else "time entry")
     watch("demote", lambda caller: "demotion")
-    return counts
+    yield counts
+    assert max(waits_s) < HANDOFF_S + 0.002
 
 
 @pytest.mark.slow
@@ -75,6 +78,11 @@ def test_every_ending_of_a_wait_is_reached(endings, reason):
         if not missing:
             return
     pytest.fail(f"no wait ended by: {missing}")
+
+
+def test_wait_for_a_slow_holder_ends_on_time(endings):
+    assert simulate(_contended(1, (_locking(40),) * 4, clients=3)).violation is None
+    assert endings["handoff", "timeout"]
 
 
 def test_lone_waiter_behind_a_slow_holder_does_not_linger(endings):
