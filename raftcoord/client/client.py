@@ -287,13 +287,6 @@ class AsyncClientBase:
         """The cluster version, or None until a replica has reported it."""
         return self._cores.cluster_version
 
-    def _cork_writes(self) -> None:
-        """Buffer the requests of the tasks that are ready now, so that they share one write and one log
-        entry.
-        """
-        if not self._closed and (core := self._cores.in_this_process()) is not None:
-            core.cork_writes()
-
     def _is_unsupported(self, operation: type[Operation[Any]]) -> bool:
         """Whether the cluster version is known to be too old for `operation`."""
         version = self.cluster_version
@@ -332,8 +325,8 @@ class AsyncClientBase:
         if self._slow_call_s is not None:
             from raftcoord.client.session.slow_calls import log_slow_calls
 
-            log_slow_calls(core.dispatcher, "request", self._slow_call_s, core.loop.time)
-            log_slow_calls(core, "read", self._slow_call_s, core.loop.time)
+            for owner, method in (core.dispatcher, "request"), (core, "read"), (core, "start_release"):
+                log_slow_calls(owner, method, self._slow_call_s, core.loop.time)
         return core
 
     def find_cluster(self) -> None:
