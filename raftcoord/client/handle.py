@@ -8,21 +8,14 @@ import functools
 import inspect
 import re
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeAlias, TypeVar
 
 from raftcoord.client.client import AsyncClientBase, client_for_address, get_client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.limit_errors import explain_limit
-from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.protocol.errors import (
-    CallTimeout,
-    Code,
-    RaftcoordError,
-    SessionLost,
-    UnsupportedVersion,
-    exception_for,
-)
+from raftcoord.client.timeouts import CANCEL_GRACE_S, Timeout, parse_timeout
+from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import Operation, ResultT, without_waiting
 from raftcoord.protocol.values import Name, pack_name
 
@@ -211,7 +204,6 @@ class Handle:
             if_empty: the result to return for EMPTY. With None, that code raises like any other.
         """
         timeout_s: float | None
-        send: Callable[..., Awaitable[tuple[int, Any]]] = self._client.request
         if timeout is None:
             timeout_s = None
         else:
@@ -220,13 +212,13 @@ class Handle:
             except CallTimeout:  # earlier requests have used up the time, but the object may be ready
                 if not (operation.waits and isinstance(timeout, Deadline)):
                     raise
-                send = functools.partial(self._last_request, operation, timeout)
-                operation, timeout_s = without_waiting(operation), timeout.grace_left_s()
-            if timeout_s == 0:
-                operation, timeout_s = without_waiting(operation), None
-                if isinstance(timeout, Deadline) and timeout.timeout_s:
-                    timeout_s = timeout.grace_left_s()
-        code, payload = await send(operation, timeout_s)
+                timeout_s = timeout.grace_left_s() - CANCEL_GRACE_S  # overdue, so the request does not wait
+            else:
+                if timeout_s == 0:
+                    operation, timeout_s = without_waiting(operation), None
+                    if isinstance(timeout, Deadline) and timeout.timeout_s:
+                        timeout_s = timeout.grace_left_s()
+        code, payload = await self._client.request(operation, timeout_s)
         if code:
             if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
                 return await self._call(amended, timeout, if_empty=if_empty)
@@ -239,20 +231,6 @@ class Handle:
             self._raise_for_code(code, payload)
         result: ResultT = payload
         return result
-
-    async def _last_request(
-        self, wait: Operation[Any], deadline: Deadline, operation: Operation[Any], timeout_s: float | None
-    ) -> tuple[int, Any]:
-        """Send the non-blocking request that ends `wait`. Like a wait, it continues in the next session."""
-        core = self._client._cores.current()
-        should_retry = core and core.retry_check(wait)
-        while True:
-            try:
-                return await self._client.request(operation, timeout_s)
-            except SessionLost:
-                if not (should_retry and should_retry()):
-                    raise
-            timeout_s = deadline.grace_left_s()
 
     async def _call_newest(
         self,
