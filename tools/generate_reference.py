@@ -146,18 +146,53 @@ def _range(name: str, notes: list[msgspec.Meta]) -> str:
 
 
 def commands() -> str:
-    """Return the `--help` output of every command except `serve`, whose options `settings` covers."""
-    return "\n\n".join(_commands(cli, "raftcoord", None))
+    """Return the `--help` output of every command except `serve`, whose options `settings` covers.
+
+    The common options are described once. A command only names those that it takes, except `--help`.
+    """
+    common = common_options()
+    rows = [f"| `{name}` | {meaning.replace('--address', '`--address`')} |" for name, meaning in common]
+    parts = ["## Common options", "\n".join(["| Option | Description |", "|---|---|", *rows])]
+    for context in command_contexts(click.Context(cli, info_name="raftcoord", terminal_width=100)):
+        title = context.command.get_usage(context).removeprefix("Usage: ").partition(" [")[0]
+        parts += [f"## {title}", f"```text\n{_help(context, common)}\n```"]
+    return "\n\n".join(parts)
 
 
-def _commands(command: click.Command, path: str, parent: click.Context | None) -> Iterator[str]:
-    context = click.Context(command, info_name=path.split()[-1], parent=parent, terminal_width=100)
-    if isinstance(command, click.Group):
-        for name in command.list_commands(context):
-            yield from _commands(command.commands[name], f"{path} {name}", context)
-    elif path != "raftcoord serve":
-        title = command.get_usage(context).removeprefix("Usage: ").partition(" [")[0]
-        yield f"## {title}\n\n```text\n{command.get_help(context)}\n```"
+def command_contexts(context: click.Context) -> Iterator[click.Context]:
+    """Yield the context of every command at or below `context`, except `serve`."""
+    if isinstance(context.command, click.Group):
+        for name in context.command.list_commands(context):
+            yield from command_contexts(click.Context(context.command.commands[name], context, name))
+    elif context.command_path != "raftcoord serve":
+        yield context
+
+
+def common_options() -> list[tuple[str, str]]:
+    """Return the help records of `--address` and `--config`, as `raftcoord status` declares them."""
+    status = cli.commands["status"]
+    records = {record[0].split()[0]: record for record in _options(click.Context(status))}
+    return [records["--address"], records["--config"]]
+
+
+def _options(context: click.Context) -> list[tuple[str, str]]:
+    options = [each for each in context.command.params if isinstance(each, click.Option)]
+    return [record for option in options if (record := option.get_help_record(context))]
+
+
+def _help(context: click.Context, common: list[tuple[str, str]]) -> str:
+    """Return a command's `--help` output, with only the names of its `common` options."""
+    command, formatter, options = context.command, context.make_formatter(), _options(context)
+    command.format_usage(context, formatter)
+    command.format_help_text(context, formatter)
+    if own := [record for record in options if record not in common]:
+        with formatter.section("Options"):
+            formatter.write_dl(own)
+    if names := [record[0].split()[0] for record in common if record in options]:
+        formatter.write_paragraph()
+        formatter.write_text(f"Common options: {', '.join(names)}")
+    command.format_epilog(context, formatter)
+    return formatter.getvalue().rstrip("\n")
 
 
 def operations() -> str:

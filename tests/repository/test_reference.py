@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import click
 import generate_reference
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from class_reference import asyncio_classes, classes, markdown
 
 import raftcoord
 from raftcoord import LimitReached, RaftcoordError
+from raftcoord.cli.app import cli
 from raftcoord.server.config.settings import Limits, ServerConfig
 from raftcoord.server.ops.prometheus import ReplicaCollector
 from tests.support.autojump_loop import run
@@ -56,6 +58,26 @@ def test_cli_reference_lists_commands_with_options() -> None:
     assert "## raftcoord queue put\n" in text
     assert "## raftcoord backup\n" in text
     assert "--dead-letters QUEUE" in text
+
+
+def test_cli_reference_omits_only_the_descriptions_of_common_options() -> None:
+    _, *sections = generate_reference.commands().split("\n## ")
+    root = click.Context(cli, info_name="raftcoord", terminal_width=100)
+    contexts = list(generate_reference.command_contexts(root))
+    assert len(contexts) > 70
+    common = {
+        name.split()[0]: "".join(f"{name}{meaning}".split())
+        for name, meaning in generate_reference.common_options()
+    }
+    for section, context in zip(sections, contexts, strict=True):
+        expected = "".join(context.get_help().split()).replace("--helpShowthismessageandexit.", "")
+        taken = [name for name, description in common.items() if description in expected]
+        for name in taken:
+            expected = expected.replace(common[name], "")
+        shown = section.split("```")[1].removeprefix("text")
+        assert re.findall(r"Common options: (.*)", shown) == ([", ".join(taken)] if taken else [])
+        shown = "".join(re.sub(r"Common options: .*", "", shown).split())
+        assert shown.replace("Options:", "") == expected.replace("Options:", "")
 
 
 def cited_in_internals(pattern: str) -> set[Any]:
