@@ -6,8 +6,8 @@ changes the order of commands or a result, so releases may differ in their polic
 
 Invariants:
   1. A batch whose commands would all only join a wait queue lingers until `HANDOFF_S` after a waiter was last
-     served. The new holder is about to write, and an entry in flight would delay it, and so every waiter. A
-     waiter behind a long-standing holder does not linger.
+     served. The new holder is about to write, and an entry in flight would delay it, and so every waiter. Any
+     object's waiter counts. That delays no grant, because the holder's release ends the wait.
   2. A batch that filled during a flight lingers for one more flight time, or `GATHER_S_MAX`, until it has as
      many sessions as are still expected. A session is expected if it recently got a final result.
   3. Invariant 2 trades latency for CPU time, so it applies only while the host has no idle CPU.
@@ -26,6 +26,7 @@ HANDOFF_S: Final = 0.01
 GATHER_S_MAX: Final = 0.002
 COMMANDS_MAX: Final = 16
 EXPECTED_FLIGHTS: Final = 8  # how long a session is expected after its result
+EXPECTED_S_MAX: Final = 0.1  # or one stalled flight would make batches wait for absent sessions long after
 CPU_SAMPLE_S: Final = 0.1
 IDLE_CORES_MAX: Final = 0.35  # a host with less idle CPU is saturated
 
@@ -77,11 +78,12 @@ class Linger:
             self.expected = {}
             return
         expected = self.expected = {session: until for session, until in self.expected.items() if until > now}
+        expected_until = now + min(EXPECTED_FLIGHTS * flight_s, EXPECTED_S_MAX)
         for session, (code, _) in zip(sessions, results, strict=True):
             if code == WAITING[0]:
                 expected.pop(session, None)
             elif session:
-                expected[session] = now + EXPECTED_FLIGHTS * flight_s
+                expected[session] = expected_until
         if is_followed:
             self._gather_until = now + min(flight_s, GATHER_S_MAX)
             self.until = max(self.until, self._gather_until)
@@ -90,7 +92,8 @@ class Linger:
         """Return whether the host was saturated between the last two samples."""
         if self._idle_s is not None and (elapsed_s := now - self._sampled_at) >= CPU_SAMPLE_S:
             idle_s = self._idle_s()
-            self._is_saturated = idle_s - self._sampled_idle_s < IDLE_CORES_MAX * elapsed_s
+            # The reading drops if a CPU goes offline, or if it falls back to an estimate.
+            self._is_saturated = 0 <= idle_s - self._sampled_idle_s < IDLE_CORES_MAX * elapsed_s
             self._sampled_at, self._sampled_idle_s = now, idle_s
         return self._is_saturated
 

@@ -104,6 +104,13 @@ def test_waiting_silent_and_internal_sessions_are_not_expected():
     assert set(linger.expected) == {4, 5}
 
 
+def test_sessions_of_a_stalled_flight_are_soon_forgotten():
+    linger = policy()
+    answer(linger, [1, 2, 3], flight_s=5.0)
+    answer(linger, [4], now=NOW + 1)
+    assert not linger.deadline(NOW + 1, [5], [])
+
+
 def test_large_batches_need_no_lingering():
     linger = policy()
     answer(linger, range(1, 2 * COMMANDS_MAX + 1))
@@ -120,6 +127,13 @@ def test_gathering_follows_the_hosts_idle_time():
         answer(linger, [1, 2], now=(now := NOW + step * 2 * CPU_SAMPLE_S))
         verdicts.append(bool(linger.deadline(now, [3], [])))
     assert verdicts == [False, True, True, False, False, True]
+
+
+def test_idle_time_that_goes_backwards_is_not_saturation():
+    linger = policy(iter([64 * NOW, NOW]).__next__)
+    answer(linger, [1, 2])
+    answer(linger, [1, 2], now=NOW + 1)
+    assert not linger.deadline(NOW + 1, [3], [])
 
 
 def test_idle_time_is_read_once_per_sample_interval():
