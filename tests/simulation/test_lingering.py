@@ -70,7 +70,7 @@ def test_every_ending_of_a_wait_is_reached(endings, reason):
         fault("transfer" if at_ms % 3 else "stop", at_ms=at_ms, last_ms=20) for at_ms in range(300, 1400, 70)
     ]
     for seed in range(SEEDS_MAX):
-        tuning = {"batch_bytes": 300} if seed % 2 else {}
+        tuning = {"batch_bytes": 250} if seed % 2 else {}
         rounds = 10 if reason == "handoff" else 60
         one = _contended(seed, steps * rounds, *faults, is_saturated=reason == "gather", tuning=tuning)
         assert simulate(one).violation is None
