@@ -251,8 +251,9 @@ class Machine:
         return bool(self._serving.deferred)
 
     def would_wait(self, operation: Operation[Any]) -> bool:
-        """Whether a request for a lock or a lease would only join a wait queue now. A hint for batching."""
-        return operation.waits and self._kind_of[type(operation)].is_held(operation)
+        """Whether `operation` would only join the wait queue for a lock or a lease. A hint for batching."""
+        may_wait = operation.acquires_lock and operation.waits
+        return may_wait and self._kind_of[type(operation)].is_held(operation)
 
     def kind(self, tag: str) -> Any:
         """Return an object kind, for inspection only."""

@@ -39,7 +39,7 @@ def endings(monkeypatch):
             was_lingering = batcher._is_lingering
             result = method(batcher, *arguments)
             if batcher._is_lingering:
-                reasons[batcher] = "handoff" if batcher._next.acquires else "gather"
+                reasons[batcher] = "handoff" if batcher._next.submitted[0][2].acquires_lock else "gather"
                 started_at.setdefault(batcher, batcher._clock.now())
             elif was_lingering:
                 waits_s.append(batcher._clock.now() - started_at.pop(batcher))
@@ -51,7 +51,7 @@ def endings(monkeypatch):
         monkeypatch.setattr(Batcher, name, watched)
 
     watch("_lingers", lambda caller: "another command" if caller == "submit" else "timeout")
-    watch("_stop_lingering", lambda caller: "full batch" if caller == "submit" else "time entry")
+    watch("_stop_lingering", lambda caller: "full batch" if caller == "_queue" else "time entry")
     watch("demote", lambda caller: "demotion")
     yield counts
     assert max(waits_s) < HANDOFF_S + 0.002

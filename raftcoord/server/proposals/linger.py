@@ -16,7 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from raftcoord.machine.outcome import WAITING, Result
@@ -35,7 +35,7 @@ class Linger:
     """The policy. It reads no clock and sets no timer.
 
     Args:
-        would_wait: whether an operation would only join a wait queue now.
+        would_wait: whether an operation would only join the wait queue of a lock or a semaphore now.
         idle_s: returns the idle time of the host's CPUs so far. None means that it is unknown.
 
     Attributes:
@@ -97,18 +97,12 @@ class Linger:
             self._sampled_at, self._sampled_idle_s = now, idle_s
         return self._is_saturated
 
-    def deadline(self, now: float, sessions: Sequence[int], acquires: Sequence[Operation[Any]]) -> float:
-        """Return the time until which a batch lingers, or 0 to propose it now.
-
-        Args:
-            sessions: the session of each command.
-            acquires: the batch's operations that acquire a lock or a lease.
-        """
+    def deadline(self, now: float, sessions: Sequence[int], operations: Iterable[Operation[Any]]) -> float:
+        """Return the time until which a batch with these commands lingers, or 0 to propose it now."""
         if now >= self.until:
             self.until = 0.0
         elif 0 < len(sessions) < COMMANDS_MAX:
-            has_only_acquires = len(acquires) == len(sessions)
-            if has_only_acquires and now < self._handoff_until and all(map(self._would_wait, acquires)):
+            if now < self._handoff_until and all(map(self._would_wait, operations)):
                 return self._handoff_until
             if now < self._gather_until:
                 present = set(sessions)

@@ -66,11 +66,10 @@ def with_rare_cases(base: Scenario) -> Scenario:
         faults += _client_partitions(seeded_rng(seed, "silences"), len(base.clients), heal_ms)
     if stalls.random() < STALLS_SHARE:
         faults += _stalls(stalls, base.clients, heal_ms)
+    scrub_every_ms = 0
     if (damages := seeded_rng(seed, "damages")).random() < CORRUPTIONS_SHARE:
         faults += _corruptions(damages, base.settings.replicas, heal_ms)
         scrub_every_ms = damages.choice((0, 700, 1500))
-    else:
-        scrub_every_ms = 0
     replicas, comparing = base.settings.replicas, seeded_rng(seed, "comparing")
     of_first_release, changes = _other_releases(seed, replicas, heal_ms)
     faults += changes

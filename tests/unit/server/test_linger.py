@@ -26,6 +26,7 @@ from raftcoord.server.proposals.linger import (
 
 NOW, FLIGHT_S = 100.0, 0.001
 BLOCKED, FREE = lock.Acquire([b"held"]), lock.Acquire([b"free"])
+WRITE = lock.Release(1)
 
 
 def policy(idle_s=lambda: 0.0):
@@ -46,41 +47,43 @@ def test_blocked_acquires_linger_only_shortly_after_a_handoff():
 
 
 @pytest.mark.parametrize(
-    ("sessions", "acquires"),
+    ("sessions", "operations"),
     [
         ([], []),
-        ([1], []),
+        ([1], [WRITE]),
         ([1], [FREE]),
-        ([1, 2], [BLOCKED]),
+        ([1, 2], [BLOCKED, WRITE]),
         ([1, 2], [BLOCKED, FREE]),
         ([1] * COMMANDS_MAX, [BLOCKED] * COMMANDS_MAX),
     ],
 )
-def test_other_batches_do_not_wait_for_the_holder(sessions, acquires):
+def test_other_batches_do_not_wait_for_the_holder(sessions, operations):
     linger = policy()
     linger.on_handoff(NOW)
-    assert not linger.deadline(NOW, sessions, acquires)
+    assert not linger.deadline(NOW, sessions, operations)
 
 
 def test_batch_lingers_until_it_has_as_many_sessions_as_are_expected():
     linger = policy()
     answer(linger, [1, 2, 3, 4])
-    assert linger.deadline(NOW, [5], []) == linger.deadline(NOW, [5, 5, 1], []) == NOW + FLIGHT_S
-    assert not linger.deadline(NOW, [1, 2], [])
-    assert not linger.deadline(NOW + FLIGHT_S, [5], [])
+    assert (
+        linger.deadline(NOW, [5], [WRITE]) == linger.deadline(NOW, [5, 5, 1], [WRITE] * 3) == NOW + FLIGHT_S
+    )
+    assert not linger.deadline(NOW, [1, 2], [WRITE] * 2)
+    assert not linger.deadline(NOW + FLIGHT_S, [5], [WRITE])
 
 
 def test_slow_flight_does_not_lengthen_the_wait():
     linger = policy()
     answer(linger, [1, 2], flight_s=1.0)
-    assert linger.deadline(NOW, [3], []) == NOW + GATHER_S_MAX
+    assert linger.deadline(NOW, [3], [WRITE]) == NOW + GATHER_S_MAX
 
 
 def test_gathering_neither_shortens_nor_revives_a_handoff():
     linger = policy()
     linger.on_handoff(NOW)
     answer(linger, [1, 2])
-    assert not linger.deadline(NOW + 2 * FLIGHT_S, [3], [])
+    assert not linger.deadline(NOW + 2 * FLIGHT_S, [3], [WRITE])
     assert linger.deadline(NOW + 2 * FLIGHT_S, [3], [BLOCKED]) == NOW + HANDOFF_S
     answer(linger, [1, 2], now=NOW + 1)
     assert linger.deadline(NOW + 1, [3], [BLOCKED]) == NOW + 1 + FLIGHT_S
@@ -90,7 +93,7 @@ def test_batch_that_starts_after_a_flight_does_not_linger():
     linger = policy()
     answer(linger, [1, 2])
     answer(linger, [3, 4], is_followed=False)
-    assert not linger.deadline(NOW, [5], [])
+    assert not linger.deadline(NOW, [5], [WRITE])
 
 
 def test_waiting_silent_and_internal_sessions_are_not_expected():
@@ -108,15 +111,15 @@ def test_sessions_of_a_stalled_flight_are_soon_forgotten():
     linger = policy()
     answer(linger, [1, 2, 3], flight_s=5.0)
     answer(linger, [4], now=NOW + 1)
-    assert not linger.deadline(NOW + 1, [5], [])
+    assert not linger.deadline(NOW + 1, [5], [WRITE])
 
 
 def test_large_batches_need_no_lingering():
     linger = policy()
     answer(linger, range(1, 2 * COMMANDS_MAX + 1))
-    assert linger.deadline(NOW, [99], [])
+    assert linger.deadline(NOW, [99], [WRITE])
     answer(linger, range(1, 2 * COMMANDS_MAX + 2))
-    assert not linger.deadline(NOW, [99], [])
+    assert not linger.deadline(NOW, [99], [WRITE])
 
 
 def test_gathering_follows_the_hosts_idle_time():
@@ -125,7 +128,7 @@ def test_gathering_follows_the_hosts_idle_time():
     for step, idle_cores in enumerate([1, 0.1, 0.2, 0.5, 30, 0]):
         idle_s += idle_cores * 2 * CPU_SAMPLE_S
         answer(linger, [1, 2], now=(now := NOW + step * 2 * CPU_SAMPLE_S))
-        verdicts.append(bool(linger.deadline(now, [3], [])))
+        verdicts.append(bool(linger.deadline(now, [3], [WRITE])))
     assert verdicts == [False, True, True, False, False, True]
 
 
@@ -133,7 +136,7 @@ def test_idle_time_that_goes_backwards_is_not_saturation():
     linger = policy(iter([64 * NOW, NOW]).__next__)
     answer(linger, [1, 2])
     answer(linger, [1, 2], now=NOW + 1)
-    assert not linger.deadline(NOW + 1, [3], [])
+    assert not linger.deadline(NOW + 1, [3], [WRITE])
 
 
 def test_idle_time_is_read_once_per_sample_interval():
@@ -147,7 +150,7 @@ def test_idle_time_is_read_once_per_sample_interval():
 def test_no_gathering_where_idle_time_is_unknown():
     linger = policy(None)
     answer(linger, [1, 2])
-    assert not linger.deadline(NOW, [3], [])
+    assert not linger.deadline(NOW, [3], [WRITE])
 
 
 def test_stop_ends_both_waits():
@@ -157,7 +160,7 @@ def test_stop_ends_both_waits():
     linger.stop()
     assert not linger.deadline(NOW, [3], [BLOCKED])
     linger.on_handoff(NOW)
-    assert not linger.deadline(NOW, [3], [])
+    assert not linger.deadline(NOW, [3], [WRITE])
 
 
 @pytest.mark.parametrize(
@@ -186,6 +189,7 @@ def test_idle_clock_counts_disk_waits_and_assumes_idle_cpu_in_doubt(monkeypatch,
             for wait in (False, True)
         ),
         lock.Acquire([b"exclusive", b"free"]),
+        WRITE,
         *(semaphore.Acquire(name, leases) for name, leases in ((b"full", 1), (b"half", 2), (b"free", 1))),
     ],
     ids=repr,
