@@ -48,7 +48,6 @@ HEADINGS: Final = {
 OMITTED: Final = re.compile(
     r"10 connections|1,000 connections, p99|two gateways|, task$"
     r"|keys: (time to fill|snapshots|replica memory|second listing|longest step during the (backup|failover))"
-    r"|^leader CPU per (write|lock cycle|claim and ack)$|^put, claim and ack: |^writes: throughput"
 )
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
@@ -112,7 +111,6 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
     "http": (("http",), partial(_pairs, "median")),
-    "go": (("go", "go-cpu", "go-sustained"), _side_by_side),
     "stored-keys": (("stored-keys",), partial(_pairs, "median")),
     "work-queues": (("work-queues",), partial(_pairs, "median")),
     "celery": (("celery",), partial(_pairs, "median")),
