@@ -23,8 +23,9 @@ class Deadline:
         what: the subject of the error message.
     """
 
-    may_wait = True  # while False, requests do not wait for their object, but still end by the deadline
+    may_wait = True  # while False, requests do not wait for their object
     _is_used = False
+    _is_overdue = False
 
     def __init__(self, timeout: Timeout, now: Callable[[], float], what: str) -> None:
         self.timeout_s = timeout_s = parse_timeout(timeout)
@@ -67,13 +68,38 @@ class Deadline:
         return left_s
 
     async def bound(self, work: Awaitable[_T]) -> _T:
-        """Await `work`. At the end of the grace period, cancel it and raise NoAnswer."""
+        """Await `work`. At the end of the grace period, cancel it and raise NoAnswer.
+
+        As for a single call, the grace period starts when the event loop notices the timeout. Otherwise, a
+        blocked event loop would look like an outage.
+        """
         self._is_used = True
+        if self._at is None:
+            return await work
+        self._note_overdue(stall_s_min=CANCEL_GRACE_S)  # an earlier request may have used part of the grace
+        limit = asyncio.timeout(None)
+        timer = asyncio.get_running_loop().call_later(
+            self._at - self._now(), lambda: limit.reschedule(self._note_overdue() + CANCEL_GRACE_S)
+        )
         try:
-            async with asyncio.timeout(None if self._at is None else self._at + CANCEL_GRACE_S - self._now()):
+            async with limit:
                 return await work
         except TimeoutError:
-            raise self._no_answer() from None
+            if limit.expired():
+                raise self._no_answer() from None
+            raise
+        finally:
+            timer.cancel()
+            self._note_overdue()
+
+    def _note_overdue(self, stall_s_min: float = 0.0) -> float:
+        """Return the deadline. When it is first found to have passed by `stall_s_min`, move it to now."""
+        assert self._at is not None
+        if not self._is_overdue and (now := self._now()) >= self._at:
+            self._is_overdue = True
+            if now - self._at >= stall_s_min:
+                self._at = now
+        return self._at
 
     def _no_answer(self) -> NoAnswer:
         return NoAnswer(f"{self._what}: the call timed out after {self.timeout_s:g} s without a result")

@@ -216,8 +216,6 @@ class Handle:
             else:
                 if timeout_s == 0:
                     operation, timeout_s = without_waiting(operation), None
-                    if isinstance(timeout, Deadline) and timeout.timeout_s:
-                        timeout_s = timeout.grace_left_s()
         code, payload = await self._client.request(operation, timeout_s)
         if code:
             if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
