@@ -153,10 +153,15 @@ def commands() -> str:
     common = common_options()
     rows = [f"| `{name}` | {meaning.replace('--address', '`--address`')} |" for name, meaning in common]
     parts = ["## Common options", "\n".join(["| Option | Description |", "|---|---|", *rows])]
-    for context in command_contexts(click.Context(cli, info_name="raftcoord", terminal_width=100)):
+    for context in command_contexts(root_context()):
         title = context.command.get_usage(context).removeprefix("Usage: ").partition(" [")[0]
         parts += [f"## {title}", f"```text\n{_help(context, common)}\n```"]
     return "\n\n".join(parts)
+
+
+def root_context() -> click.Context:
+    """Return a context as a real run has it. Click caches a command's help option from its first context."""
+    return click.Context(cli, info_name="raftcoord", terminal_width=100, **cli.context_settings)
 
 
 def command_contexts(context: click.Context) -> Iterator[click.Context]:

@@ -99,7 +99,7 @@ def test_one_file_serves_deployment_restart_disk_replacement_and_restore(tmp_pat
     steps = {
         "deployed": deploy,
         "deployed again": deploy,
-        "restarted": on(commands("upgrades", "systemctl restart"), *HOSTS),
+        "restarted": on(commands("rolling-restart", "systemctl restart"), *HOSTS),
         "disk replaced": on(f"{CLIENT} backup store.backup", 1)
         + on(f"systemctl stop raftcoord; rm -r /var/lib/raftcoord; {start}", 1)
         + on(commands("systemd", "--wait"), 1),

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import click
 import generate_reference
 import msgspec
 import pytest
@@ -16,7 +15,6 @@ from class_reference import asyncio_classes, classes, markdown
 
 import raftcoord
 from raftcoord import LimitReached, RaftcoordError
-from raftcoord.cli.app import cli
 from raftcoord.server.config.settings import Limits, ServerConfig
 from raftcoord.server.ops.prometheus import ReplicaCollector
 from tests.support.autojump_loop import run
@@ -62,15 +60,14 @@ def test_cli_reference_lists_commands_with_options() -> None:
 
 def test_cli_reference_omits_only_the_descriptions_of_common_options() -> None:
     _, *sections = generate_reference.commands().split("\n## ")
-    root = click.Context(cli, info_name="raftcoord", terminal_width=100)
-    contexts = list(generate_reference.command_contexts(root))
+    contexts = list(generate_reference.command_contexts(generate_reference.root_context()))
     assert len(contexts) > 70
     common = {
         name.split()[0]: "".join(f"{name}{meaning}".split())
         for name, meaning in generate_reference.common_options()
     }
     for section, context in zip(sections, contexts, strict=True):
-        expected = "".join(context.get_help().split()).replace("--helpShowthismessageandexit.", "")
+        expected = "".join(context.get_help().split()).replace("-h,--helpShowthismessageandexit.", "")
         taken = [name for name, description in common.items() if description in expected]
         for name in taken:
             expected = expected.replace(common[name], "")
