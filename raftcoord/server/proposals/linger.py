@@ -28,7 +28,7 @@ COMMANDS_MAX: Final = 16
 EXPECTED_FLIGHTS: Final = 8  # how long a session is expected after its result
 EXPECTED_S_MAX: Final = 0.1  # or one stalled flight would make batches wait for absent sessions long after
 CPU_SAMPLE_S: Final = 0.1
-IDLE_CORES_MAX: Final = 0.35  # a host with less idle CPU is saturated
+IDLE_CORES_MAX: Final = 0.15  # with more idle CPU, lingering costs more time than it saves
 
 
 class Linger:

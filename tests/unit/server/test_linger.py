@@ -125,7 +125,7 @@ def test_large_batches_need_no_lingering():
 def test_gathering_follows_the_hosts_idle_time():
     idle_s = NOW
     linger, verdicts = policy(lambda: idle_s), []
-    for step, idle_cores in enumerate([1, 0.1, 0.2, 0.5, 30, 0]):
+    for step, idle_cores in enumerate([1, 0.05, 0.1, 0.2, 30, 0]):
         idle_s += idle_cores * 2 * CPU_SAMPLE_S
         answer(linger, [1, 2], now=(now := NOW + step * 2 * CPU_SAMPLE_S))
         verdicts.append(bool(linger.deadline(now, [3], [WRITE])))
