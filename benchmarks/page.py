@@ -47,7 +47,7 @@ HEADINGS: Final = {
 # Figures that the manual leaves out.
 OMITTED: Final = re.compile(
     r"10 connections|1,000 connections, p99|two gateways|, task$"
-    r"|keys: (time to fill|snapshots|replica memory|second listing|longest step during the (backup|failover))"
+    r"|keys: (time to fill|snapshots|second listing|longest step during the (backup|failover))"
 )
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
@@ -111,7 +111,6 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
     "http": (("http",), partial(_pairs, "median")),
-    "stored-keys": (("stored-keys",), partial(_pairs, "median")),
     "work-queues": (("work-queues",), partial(_pairs, "median")),
     "celery": (("celery",), partial(_pairs, "median")),
     "objects": (("objects",), _objects),
