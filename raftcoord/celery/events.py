@@ -22,7 +22,7 @@ from raftcoord.celery.messages import Payload, encode_message, put_options
 from raftcoord.celery.routing import Binding, queue_handle, read_bindings
 from raftcoord.client import forking
 from raftcoord.client.logs import get_logger
-from raftcoord.sync.loop_thread import is_exiting, submit
+from raftcoord.sync.loop_thread import is_exiting, submit_background
 
 logger = get_logger(__name__)
 
@@ -52,7 +52,7 @@ class EventSender:
         self._pending.append(payload)
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._last_batch = submit(self._send_batch())
+            self._last_batch = submit_background(self._send_batch())
 
     def flush(self) -> None:
         """Wait for the last batch, unless the client is disconnected."""

@@ -12,6 +12,7 @@ or both:
 Invariants:
   1. No handle awaits a task, or uses an asyncio lock, that belongs to another event loop or process.
   2. A rejected background request is retried until the client closes.
+  3. An unexpected exception is reported, and lasting work restarts (`runtime/tasks.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +23,33 @@ from contextvars import Context
 from typing import Any, Final, Generic, TypeVar
 
 from raftcoord.client import fencing, forking
-from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.backoff import Backoff
-from raftcoord.protocol.errors import AccessDenied, AuthenticationFailed, LimitReached, NotApplied, StoreFull
+from raftcoord.protocol.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    LimitReached,
+    NotApplied,
+    RaftcoordError,
+    StoreFull,
+)
 from raftcoord.runtime import Rng
+from raftcoord.runtime.tasks import Expected, report_unexpected, restarts, start_background, surviving
+
+# Handles and integrations may not import `runtime`, so they get its rule for background work from here.
+__all__ = [
+    "BACKOFF_MAX_S",
+    "RETRYABLE_ERRORS",
+    "BackgroundRetry",
+    "BackgroundTasks",
+    "Expected",
+    "LoopLocal",
+    "ProcessLocal",
+    "report_unexpected",
+    "restarts",
+    "start_background",
+    "surviving",
+]
 
 logger = get_logger(__name__)
 
@@ -86,12 +109,11 @@ class BackgroundTasks:
         """Whether all tasks have finished."""
         return not self._tasks
 
-    def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Start a task that is cancelled when the client closes. Awaiting it is optional."""
-        task = asyncio.get_running_loop().create_task(work, context=fencing.background_context())
+    def start(self, work: Coroutine[Any, Any, _T], expected: Expected = RaftcoordError) -> asyncio.Task[_T]:
+        """Start a task that is cancelled when the client closes. Awaiting it is optional (invariant 3)."""
+        task = start_background(work, expected=expected, context=fencing.background_context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(ignore_error)
         return task
 
     def call_later(self, delay_s: float, function: Callable[[], object]) -> None:

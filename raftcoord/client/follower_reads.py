@@ -36,6 +36,7 @@ from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import LONG_POLL_S
 from raftcoord.runtime import Runtime
+from raftcoord.runtime.tasks import start_background
 
 logger = get_logger(__name__)
 
@@ -304,7 +305,7 @@ class FollowerReads:
             logger.info("follower_not_used address=%s", follower.connection.address)
             self._disconnect()
         if self._follower is None and self._attempt is None:
-            self._attempt = asyncio.get_running_loop().create_task(self._connect_with_backoff())
+            self._attempt = start_background(self._connect_with_backoff())
             self._attempt.add_done_callback(self._on_attempt_done)
         return self._follower
 

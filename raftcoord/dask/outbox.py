@@ -18,11 +18,11 @@ from typing import Final
 
 from raftcoord import aio
 from raftcoord.client import fencing, forking, green
-from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
+from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry, restarts
 from raftcoord.client.logs import get_logger
 from raftcoord.protocol.errors import ClientClosed, Overloaded, RaftcoordError
 from raftcoord.sync.exits import call_at_exit
-from raftcoord.sync.loop_thread import call, submit
+from raftcoord.sync.loop_thread import call, submit_background
 
 logger = get_logger(__name__)
 
@@ -91,7 +91,7 @@ class Outbox:
             if self._publishing:
                 return
             self._publishing = True
-        submit(self._publish())
+        submit_background(self._publish())
 
     def hold_until_subscribed(self, subscribed: concurrent.futures.Future[None]) -> None:
         """Hold back subsequent messages until the subscription is established (invariant 2)."""
@@ -104,6 +104,7 @@ class Outbox:
         with self._lock:
             self._subscribing.discard(subscribed)
 
+    @restarts
     async def _publish(self) -> None:
         while True:
             with self._lock:
@@ -112,12 +113,18 @@ class Outbox:
                 if not batch:
                     self._publishing = False
                     break
-            for subscribed in subscribing:
-                await _until_done(subscribed)
-            with fencing.fenced_by(fences):
-                await self._publish_batch(batch)
-            self._done += len(batch)
-            self._wake_waiters()
+            try:
+                for subscribed in subscribing:
+                    await _until_done(subscribed)
+                with fencing.fenced_by(fences):
+                    await self._publish_batch(batch)
+            except Exception as error:  # a retry could publish the batch twice
+                logger.error("messages_lost topic=%r count=%d error=%r", self._topic.name, len(batch), error)
+                if not isinstance(error, RaftcoordError):
+                    raise
+            finally:
+                self._done += len(batch)
+                self._wake_waiters()
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
@@ -144,15 +151,10 @@ class Outbox:
                 await self._topic.publish(batch)
                 retry.reset()
                 return
-            except ClientClosed as error:
-                failure: RaftcoordError = error
+            except ClientClosed:
+                raise
             except RETRYABLE_ERRORS as error:
                 await asyncio.sleep(retry.next_delay_s(error))
-                continue
-            except RaftcoordError as error:  # a retry could publish the batch twice
-                failure = error
-            logger.error("messages_lost topic=%r count=%d error=%r", self._topic.name, len(batch), failure)
-            return
 
     async def drain(self) -> None:
         """Wait until all buffered messages are published. Runs on the loop thread."""

@@ -28,6 +28,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar, overload
 
 from raftcoord.client import forking, green
+from raftcoord.client.background import Expected
 from raftcoord.client.call_owner import Owner, is_running
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
@@ -340,8 +341,17 @@ def mark_exiting() -> None:
 
 
 def submit(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
-    """Schedule a coroutine on this process's loop thread, and return a future for its result."""
+    """Schedule a coroutine on this process's loop thread, and return a future that the caller must read."""
     submitted = Submitted(coroutine)
+    enqueue_call(submitted)
+    return submitted.future
+
+
+def submit_background(
+    coroutine: Coroutine[Any, Any, _T], expected: Expected = ()
+) -> concurrent.futures.Future[_T]:
+    """Like `submit`, for work whose result may never be read. Its exception is reported unless `expected`."""
+    submitted = Submitted(coroutine, expected)
     enqueue_call(submitted)
     return submitted.future
 

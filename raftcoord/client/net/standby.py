@@ -36,6 +36,7 @@ from raftcoord.client.net.resolver import Endpoint, Resolver
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime
+from raftcoord.runtime.tasks import restarts, start_background
 
 STANDBY_MAX: Final = 6
 FIRST_PAUSE_S: Final = 0.1  # the initial delay while no follower would report a new leader
@@ -134,7 +135,7 @@ class StandbyConnections:
     def resume(self) -> None:
         """Start the maintenance task if the session is attached and the task is not running."""
         if self._leader is not None and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._maintain_loop(self._leader))
+            self._task = start_background(self._maintain_loop(self._leader))
 
     def pause(self) -> list[asyncio.Task[None]]:
         """Stop opening connections during leader discovery. Return the cancelled task, if any, in a list."""
@@ -210,6 +211,7 @@ class StandbyConnections:
 
     # Maintenance
 
+    @restarts
     async def _maintain_loop(self, leader: Attachment) -> None:
         while True:
             self._follow_new_leader()

@@ -27,6 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcoord.client import fencing, forking
+from raftcoord.client.background import start_background
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.client.handle import Queue
@@ -178,7 +179,7 @@ class Backlog:
     def _wake_sender(self) -> None:
         """Start the sender task, or cancel it if the pipeline has stopped."""
         if self._sender is None:
-            self._sender = asyncio.get_running_loop().create_task(self._send_all(), name="raftcoord-pipeline")
+            self._sender = start_background(self._send_all(), name="raftcoord-pipeline")
             self._sender.add_done_callback(self._on_sender_done)
         elif self._error is not None:
             self._sender.cancel()

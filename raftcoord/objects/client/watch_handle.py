@@ -16,8 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from raftcoord.client.background import LoopLocal
-from raftcoord.client.callbacks import ignore_error
+from raftcoord.client.background import LoopLocal, start_background
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.follower_reads import PendingRead, Response
 from raftcoord.client.states import ClientState
@@ -136,8 +135,7 @@ class Watch:
         while True:
             resync = self._pending_resync.value
             if resync is None:
-                resync = self._pending_resync.value = asyncio.get_running_loop().create_task(self._resync())
-                resync.add_done_callback(ignore_error)
+                resync = self._pending_resync.value = start_background(self._resync(), expected=Exception)
             await asyncio.wait({resync})
             self._pending_resync.value = None
             if not resync.cancelled():

@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from raftcoord.client.background import restarts, surviving
 from raftcoord.client.call_owner import current_owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import reject_misplaced_client
@@ -21,7 +23,7 @@ from raftcoord.objects.lock.announcement_handle import Announcement, leader_valu
 from raftcoord.objects.lock.handle import Lock
 from raftcoord.objects.lock.operations import Acquire, Grant, Release
 from raftcoord.objects.store.operations import Find
-from raftcoord.protocol.errors import CallTimeout, SessionLost, UnsupportedVersion
+from raftcoord.protocol.errors import CallTimeout, RaftcoordError, SessionLost, UnsupportedVersion
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_value, unpack_value
@@ -116,19 +118,25 @@ class Election(Lock):
             raise
         except (Exception, asyncio.CancelledError):
             # Clean up in a background task, because this task may have been cancelled.
-            background.start(self._retract_and_release(hold))
+            background.start(self._withdraw(hold))
             await asyncio.sleep(0)
             raise
         undo_unless_accepted(lambda: background.start(self._retract(hold)))
 
     async def _retract(self, hold: Hold) -> None:
         if (announcement := self._announcements.pop(hold.fence, None)) is not None:
-            await announcement.retract()
+            with surviving("Announcement.retract"):  # the lock must still be released
+                await announcement.retract()
 
     async def _retract_and_release(self, hold: Hold) -> None:
         """Delete the published value, then release the lock, so that the next leader finds it unset."""
         await self._retract(hold)
         await self._send_release(hold, Release(hold.fence))
+
+    @restarts
+    async def _withdraw(self, hold: Hold) -> None:
+        with contextlib.suppress(RaftcoordError):  # the client retries the release until the session ends
+            await self._retract_and_release(hold)
 
     @releases(skip_at_exit=False)
     async def resign(self, timeout: Timeout = None) -> None:

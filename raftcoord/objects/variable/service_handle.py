@@ -17,7 +17,7 @@ import re
 import weakref
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
+from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal, restarts
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.fencing import fenced_by
@@ -241,6 +241,7 @@ class Service(Handle):
         if (renewal := self._renewal.value) is not None:
             renewal.cancel()
 
+    @restarts
     async def _renew(self, registration: _Registration) -> None:
         """Register the address again, retrying until that succeeds in the current session."""
         refusals = BackgroundRetry(self._what, self._client.rng)
@@ -255,6 +256,7 @@ class Service(Handle):
                 self._registered_session = session  # if that session has since ended, the loop runs again
 
 
+@restarts
 async def _deregister(variable: Variable[Any]) -> None:
     try:
         await variable.delete()

@@ -35,6 +35,7 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum, auto
 from typing import Any, Final
 
+from raftcoord.client.background import restarts
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.holdings import Hold, Holdings
@@ -207,6 +208,7 @@ class ClaimState(Holdings):
         return Unclaim(self.hold.key, self.hold.fence)
 
     def _start_release(self, operation: Operation[None], timeout_s: float | None) -> asyncio.Task[None]:
+        @restarts
         async def release() -> None:
             try:
                 await self.client.request(operation, timeout_s, session=self.hold.session)
@@ -350,6 +352,7 @@ def _poll_after(delay_s: float, states: Sequence[ClaimState]) -> None:
         core.background.call_later(delay_s, start)
 
 
+@restarts
 async def _poll(states: Sequence[ClaimState]) -> None:
     listed = await check([state for state in states if state.phase is not BUFFERED])
     pause_s = max(POLL_S, sum(len(claim.item[0]) for claim in listed) / _POLL_BYTES_PER_S)
