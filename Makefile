@@ -10,7 +10,7 @@ INSTALL := $(PIP) install --constraint tests/constraints.txt
 TEST_ARGS ?=
 HYPOTHESIS_SEED ?= 0
 PYTEST := $(BIN)/python -m pytest --hypothesis-seed=$(HYPOTHESIS_SEED)
-RULES := tests/repository/test_architecture.py tests/repository/test_generate_sync.py
+RULES := tests/repository/test_architecture.py tests/repository/test_background_work.py tests/repository/test_generate_sync.py
 IN_PARALLEL := --numprocesses logical --dist loadgroup --no-loadscope-reorder $(RULES:%=--ignore=%)
 BENCH_ARGS ?=
 SEEDS ?= 300

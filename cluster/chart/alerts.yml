@@ -256,6 +256,14 @@ groups:
           summary: "The background task {{ $labels.task }} keeps failing on {{ $labels.instance }}."
           description: >-
             `raftcoord status` shows the cause and what to do.
+      - alert: RaftcoordUnexpectedErrors
+        expr: increase(raftcoord_unexpected_errors_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} had an unexpected error."
+          description: >-
+            The affected work has restarted. Report the `unexpected_error` in the replica's log as a bug. If the errors
+            recur, restart the replica.
       - alert: RaftcoordCertificateEnds
         expr: 4 * 86400 < raftcoord_certificate_left_seconds < 21 * 86400
         labels: {severity: warning}

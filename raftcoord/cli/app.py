@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -12,8 +11,9 @@ import click
 
 from raftcoord.cli import resume_gc
 from raftcoord.cli.exits import EXPECTED_ERRORS, CommandError, report_error
+from raftcoord.cli.library_warnings import show_library_warnings
 from raftcoord.cli.options import AliasedGroup, given_commands, token_file_option
-from raftcoord.cli.output import echo_best_effort, escape_unencodable_output, replace_closed_streams
+from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.version import __version__
@@ -140,28 +140,9 @@ def cli(address: str | None, namespace: str | None) -> None:
     resume_gc()  # click imports the subcommand before it calls this function
 
 
-class _LibraryWarnings(logging.Handler):
-    """Shows the library's warnings about a command's options. Commands report other problems themselves."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if str(record.msg).startswith("queue_option_replaced ") and isinstance(record.args, tuple):
-            queue, option, declared, current = record.args
-            echo_best_effort(
-                f"warning: ignoring {option}={declared}, because {queue} was reconfigured with "
-                f"{option}={current}; omit the option, or change it with `raftcoord queue configure`",
-                sys.stderr,
-            )
-        elif str(record.msg).startswith("address_without_host ") and isinstance(record.args, tuple):
-            echo_best_effort(f"warning: {record.args[0]}", sys.stderr)
-
-
-_library_warnings = _LibraryWarnings()
-
-
 def run(arguments: list[str]) -> int:
     """Run a command line and return its exit code."""
-    # Without a handler, `logging` would mix all the library's warnings into the command's output.
-    logging.getLogger("raftcoord").addHandler(_library_warnings)
+    show_library_warnings()
     replace_closed_streams()
     escape_unencodable_output()
     try:

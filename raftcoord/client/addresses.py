@@ -151,8 +151,8 @@ class KnownReplicas:
         """Record the cluster whose leader attached `session`. Return False if it is a predecessor cluster.
 
         A restored cluster keeps its id but issues higher session ids, so a lower session id reveals the
-        original. Without a cluster id, this may be an unrelated cluster, whose session ids cannot be
-        compared.
+        original, or a cluster whose disks were all rolled back. Without a cluster id, this may be an
+        unrelated cluster, whose session ids cannot be compared.
         """
         if cluster and cluster == self.cluster and session < self._newest_session:
             return False

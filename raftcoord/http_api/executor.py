@@ -91,6 +91,7 @@ from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.sessions import IDEMPOTENCY_TTL_MS, NONCE_BYTES, Cancel, InSession
+from raftcoord.runtime.tasks import start_background
 
 WAIT_TTL_MS: Final = 10_000  # the session of a waiting write without a key
 WITHDRAWALS_MAX: Final = WAITING_CALLS_MAX  # concurrent; further abandoned grants end with their TTL
@@ -273,7 +274,7 @@ class Executor:
                     await withdraw(session)
 
         if session.may_be_open and len(self.withdrawals) < WITHDRAWALS_MAX:
-            withdrawal = asyncio.create_task(run())
+            withdrawal = start_background(run())
             self.withdrawals.add(withdrawal)
             withdrawal.add_done_callback(self.withdrawals.discard)
 

@@ -33,6 +33,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.tokens import ANONYMOUS, Token
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.log_throttle import LogThrottle
+from raftcoord.runtime.tasks import restarts, start_background
 
 logger = logging.getLogger(__name__)
 
@@ -203,7 +204,7 @@ class TokenClients:
             self._check_rejections(host)
             if len(self._authenticating) >= AUTHENTICATIONS_QUEUED_MAX:
                 raise ApiError("unavailable", "too many tokens are waiting for authentication: retry later")
-            self._authenticating[token] = asyncio.create_task(self._authenticate(token, host))
+            self._authenticating[token] = start_background(self._authenticate(token, host))
         outcome = await asyncio.shield(self._authenticating[token])  # other requests may share it
         if isinstance(outcome, ApiError):
             raise ApiError(outcome.body.error, outcome.body.message)
@@ -270,6 +271,7 @@ class TokenClients:
         self._learned = client.replicas.learned
         self._newest_session = max(self._newest_session, client.core.session.id)
 
+    @restarts
     async def _reconnect(self, client: TokenClient) -> None:
         """Drop a disconnected client if the cluster now rejects its token (invariant 2)."""
         try:
@@ -288,10 +290,11 @@ class TokenClients:
     def _drop(self, client: TokenClient) -> None:
         if self.cached.get(client.token) is client:
             del self.cached[client.token]
-        closing = asyncio.create_task(client.close())
+        closing = start_background(client.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
+    @restarts
     async def _sweep(self) -> None:
         """Start a new rejection window, and close idle links and clients, until the task is cancelled."""
         while True:
@@ -317,7 +320,7 @@ class TokenClients:
             return None if is_connected else "the gateway has no connection to a leader"
         now = self._runtime.clock.now()
         if self._probe is None or (self._probe.done() and now - self._probed_at >= PROBE_TIMEOUT_S):
-            self._probe, self._probed_at = asyncio.create_task(self._reaches_a_replica()), now
+            self._probe, self._probed_at = start_background(self._reaches_a_replica()), now
         return None if await asyncio.shield(self._probe) else "no replica accepts connections"
 
     async def _reaches_a_replica(self) -> bool:

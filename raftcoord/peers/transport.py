@@ -30,6 +30,7 @@ from raftcoord.runtime.listener import ListenerLimits
 from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.runtime.log_throttle import LogThrottle
 from raftcoord.runtime.rng import draw_timeout_s
+from raftcoord.runtime.tasks import restarts, start_background
 
 logger = logging.getLogger(__name__)
 
@@ -136,8 +137,8 @@ class PeerTransport:
             for peer in sorted(self._addresses.keys() - self._dialers.keys()):
                 self._dial_once(peer, self._addresses[peer])
         if self._join:
-            self._tasks.append(asyncio.create_task(self._dial_join_addresses(), name="dial anyone"))
-        self._tasks.append(asyncio.create_task(self._monitor_links(), name="watch links"))
+            self._tasks.append(start_background(self._dial_join_addresses(), name="dial anyone"))
+        self._tasks.append(start_background(self._monitor_links(), name="watch links"))
 
     def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
         """Set the peers to stay connected to, by id. Each peer's addresses are tried in turn."""
@@ -153,7 +154,7 @@ class PeerTransport:
         for peer in sorted(addresses):
             if self.handshake.id < peer and peer not in self._dialers:
                 self._retries[peer] = asyncio.Event()
-                self._dialers[peer] = asyncio.create_task(self._dial(peer), name=f"dial {peer}")
+                self._dialers[peer] = start_background(self._dial(peer), name=f"dial {peer}")
 
     async def stop(self) -> None:
         """Stop listening and dialling, and close all links. No callback follows once this has returned."""
@@ -299,6 +300,7 @@ class PeerTransport:
 
     # Background tasks
 
+    @restarts
     async def _dial(self, peer: str) -> None:
         delay_s = RETRY_S[0]
         retry = self._retries[peer]
@@ -315,6 +317,7 @@ class PeerTransport:
             await asyncio.sleep(draw_timeout_s(self._runtime.rng, delay_s / 2, delay_s))
             delay_s = min(BACKOFF_FACTOR * delay_s, RETRY_S[1])
 
+    @restarts
     async def _dial_join_addresses(self) -> None:
         """Dial the `join` addresses whenever no peer is connected."""
         while True:
@@ -367,8 +370,9 @@ class PeerTransport:
 
     def _dial_once(self, peer: str, addresses: Sequence[str]) -> None:
         self._tasks = [task for task in self._tasks if not task.done()]
-        self._tasks.append(asyncio.create_task(self._connect(peer, addresses), name=f"dial {peer}"))
+        self._tasks.append(start_background(self._connect(peer, addresses), name=f"dial {peer}"))
 
+    @restarts
     async def _monitor_links(self) -> None:
         checks_of_silence = round(IDLE_TIMEOUT_S / PING_PERIOD_S)
         silent: dict[PeerLink, int] = {}

@@ -560,6 +560,11 @@ class RaftEngine:
     def reports(self) -> Mapping[str, bytes]:
         return self._reports.all_reports(self._recovered.directory.id) if self._is_recovered else {}
 
+    def step_down(self) -> None:
+        if self._running and self._core.is_leader:
+            self._core.step_down()
+            self._request_tick()
+
     async def transfer_leadership(self, target: str | None = None) -> bool:
         if not self._running or not self._core.is_leader:
             raise NotLeaderError("this replica is not the leader")

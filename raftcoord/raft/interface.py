@@ -370,6 +370,9 @@ class Engine(Protocol):
         peer's.
         """
 
+    def step_down(self) -> None:
+        """Give up leadership without a successor, so that a new term begins. Does nothing on a follower."""
+
     async def transfer_leadership(self, target: str | None = None) -> bool:
         """Transfer leadership to `target` or the most up-to-date voter. Return whether it succeeded in time.
 

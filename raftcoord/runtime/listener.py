@@ -49,6 +49,7 @@ import msgspec
 
 from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.runtime.log_throttle import LogThrottle
+from raftcoord.runtime.tasks import start_background
 from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.runtime.tls_transport import TlsTransport
 
@@ -390,7 +391,7 @@ class Listener(asyncio.AbstractServer):
 
     def _start_connection(self, pending: _PendingConnection, *, is_encrypted: bool) -> None:
         pending.is_queued = True  # until its task starts
-        pending.task = task = self._loop.create_task(self._establish(pending, is_encrypted=is_encrypted))
+        pending.task = task = start_background(self._establish(pending, is_encrypted=is_encrypted))
         self._tasks[task] = pending
         task.add_done_callback(self._on_task_done)
 
@@ -432,10 +433,6 @@ class Listener(asyncio.AbstractServer):
         if not pending.has_transport:  # otherwise the transport closes the socket
             pending.socket.close()
         self._release_slot(pending)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._loop.call_exception_handler(
-                {"message": "failed to establish an incoming connection", "exception": error}
-            )
 
 
 def _decrement(counts: Counter[str], host: str) -> None:

@@ -1,6 +1,6 @@
 """The rule for background work, which has no caller to receive its exceptions.
 
-`start_background` starts all such work; `tests/repository/test_architecture.py` rejects other ways. Errors go
+`start_background` starts all such work; `tests/repository/test_background_work.py` rejects other ways. Errors go
 to the event loop's exception handler. In a client, asyncio logs them. A replica or gateway logs them without
 user data, and a replica counts them. In a simulation, they fail the run.
 
@@ -92,6 +92,32 @@ class RestartBackoff:
             self._delay_s = min(2 * self._delay_s, RESTART_DELAY_MAX_S)
         self._restarts_at = now + self._delay_s
         return self._delay_s
+
+
+class RestartTimer:
+    """Calls `restart` once after any number of failures, with the delays of a `RestartBackoff`."""
+
+    def __init__(self, restart: Callable[[], None]) -> None:
+        self._restart = restart
+        self._backoff = RestartBackoff()
+        self._handle: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<RestartTimer pending={self._handle is not None} {self._backoff!r}>"
+
+    def start(self) -> None:
+        """Schedule the restart, unless one is pending."""
+        if self._handle is None:
+            self._handle = asyncio.get_running_loop().call_later(self._backoff.next_s(), self._fire)
+
+    def cancel(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+
+    def _fire(self) -> None:
+        self._handle = None
+        self._restart()
 
 
 def report_unexpected(error: Exception, work: str) -> None:

@@ -28,6 +28,7 @@ from raftcoord.protocol.sanitize import escape_controls, sanitize_error
 from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
+from raftcoord.runtime.tasks import start_background
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
 from raftcoord.runtime.tls_check import check_certificate
 from raftcoord.server.auth.audit_file import configure_audit_log
@@ -35,6 +36,7 @@ from raftcoord.server.config.help_format import ClickStyleParser
 from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
 from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
 from raftcoord.server.health.operator_warnings import OperatorWarnings, log_warnings
+from raftcoord.server.health.unexpected_errors import UnexpectedErrors
 from raftcoord.server.host.fd_limit import FdBudget, raise_file_limit
 from raftcoord.server.host.file_modes import restrict_file_modes
 from raftcoord.server.host.store_limit import detect_store_limits
@@ -101,14 +103,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     config = replace(config, limits=replace(config.limits, connections_max=fd_budget.clients))
     gc.set_threshold(*GC_THRESHOLDS)
     count_from = time.time_ns() // 1000 if parsed.count_from_clock else 0
+    errors = UnexpectedErrors(MonotonicClock())
     make_server = partial(
-        _make_server, config, fd_budget, count_from, ends_with_owner=parsed.lifeline is not None
+        _make_server, config, fd_budget, count_from, errors, ends_with_owner=parsed.lifeline is not None
     )
     try:
         if parsed.lifeline is not None:
             _watch_lifeline(parsed.lifeline)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_run(config, make_server))
+            return runner.run(_run(config, make_server, errors))
     except Exception as error:
         _exit_if_out_of_memory(error)
         raise
@@ -182,10 +185,12 @@ def _finish_check(loaded: LoadedConfig, certificate: Certificate) -> int:
     return ExitCode.STOPPED
 
 
-async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -> int:
+async def _run(
+    config: ServerConfig, make_server: Callable[[], ReplicaServer], errors: UnexpectedErrors
+) -> int:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(_on_unexpected_error)
+    loop.set_exception_handler(lambda _, context: _on_unexpected_error(errors, context))
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, _on_signal, stopping, signal_number)
     log_tasks: list[asyncio.Future[None]] = []
@@ -195,7 +200,7 @@ async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -
         log_tasks[:] = [each for each in log_tasks if not each.done()]
         missing = report_startup_progress(weak_getter(server, lambda replica: replica.engine_status()))
         warnings = log_warnings(weak_getter(server, lambda replica: replica.operator_warnings()))
-        log_tasks.extend(map(asyncio.ensure_future, (missing, warnings)))
+        log_tasks.extend((start_background(missing), start_background(warnings)))
 
     try:
         error = await run_replica(make_server, on_started, stopping)
@@ -211,11 +216,9 @@ async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -
     return ExitCode.STOPPED
 
 
-def _on_unexpected_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an unhandled exception. The loop's default handler would print arguments, and thus user data."""
-    error = context.get("exception")
-    _exit_if_out_of_memory(error)
-    logger.error("unexpected_error text=%r", "" if error else context["message"], exc_info=error)
+def _on_unexpected_error(errors: UnexpectedErrors, context: dict[str, Any]) -> None:
+    _exit_if_out_of_memory(context.get("exception"))
+    errors.record(context)
 
 
 def _exit_if_out_of_memory(error: BaseException | None) -> None:
@@ -227,7 +230,12 @@ def _exit_if_out_of_memory(error: BaseException | None) -> None:
 
 
 def _make_server(
-    config: ServerConfig, fd_budget: FdBudget, count_from: int, *, ends_with_owner: bool
+    config: ServerConfig,
+    fd_budget: FdBudget,
+    count_from: int,
+    errors: UnexpectedErrors,
+    *,
+    ends_with_owner: bool,
 ) -> ReplicaServer:
     gc.unfreeze()
     gc.collect()  # after an in-process restart, free the old state before loading the new one
@@ -238,6 +246,7 @@ def _make_server(
         count_from=count_from,
         store_bytes_fit=store_bytes_fit,
         ends_with_owner=ends_with_owner,
+        errors=errors,
     )
 
 

@@ -9,6 +9,9 @@ Invariants:
      registered), the final responses to waits, and ended sessions.
   3. Responses are flushed before the next batch is proposed. The rest of the turn must not respond to
      clients, because this turn would not flush those responses.
+  4. An exception that drops a turn's events ends the leadership and all connections. A new term rebuilds the
+     leader's services from the state machine, and clients retry. An exception in responding to one request
+     closes only that connection, so a bad request causes no election.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
 from raftcoord.runtime import Clock, Rng, Runtime, busy_parts
 from raftcoord.runtime.clock import wall_clock_ms
+from raftcoord.runtime.tasks import RestartTimer, report_unexpected, surviving
 from raftcoord.server.admin.dispatch import AdminApi
 from raftcoord.server.admin.tokens import TokenRequests
 from raftcoord.server.api.control import Control
@@ -102,6 +106,7 @@ class Frontend:
         self._metrics = metrics
         self._on_failure = on_failure
         self._announced_version = 0
+        self._restart_timer = RestartTimer(self._restart)
         self.turns = Turns(engine, self.serve)
         self.connections = self._make_connections(clock, limits, fd_budget)
         self.batcher = self._make_batcher(clock, limits)
@@ -377,6 +382,7 @@ class Frontend:
     async def stop(self) -> None:
         """Stop all services and close all connections, with a grace period for pending responses."""
         self.set_phase(Phase.STOPPING)
+        self._restart_timer.cancel()
         await self._control.cancel()
         self._demote()
         await self._slow_disk_transfer.stop()
@@ -390,6 +396,13 @@ class Frontend:
 
     def serve(self, events: TurnEvents) -> None:
         """Respond to clients according to the events of a turn, then submit new work to the engine."""
+        try:
+            self._serve(events)
+        except Exception as error:
+            report_unexpected(error, "Frontend.serve")
+            self._restart_timer.start()
+
+    def _serve(self, events: TurnEvents) -> None:
         if events.failure is not None:
             self._on_failure(events.failure)
         if events.leadership_lost:
@@ -412,16 +425,8 @@ class Frontend:
         if self.connections.shared.unflushed:
             self.connections.flush()
         if events.needs_housekeeping:
-            # After a restart, serving comes before listings.
-            if not self._engine.is_replaying and self._machine.index_names() and gc.isenabled():
-                # Move the index's new lists to the oldest generation. They are too few to trigger a
-                # collection, so a later young collection would visit every name in one pause.
-                gc.collect(1)
-            self._refresh_usage()
-            self.quota.poll()
-            self._timekeeper.poll()
-            if self.monitor.poll():
-                self._slow_disk_transfer.poll()
+            with surviving("Frontend._keep_house"):  # it needs no events, and runs again soon
+                self._keep_house()
         if self.batcher.is_leading:
             if events.applied:
                 self.object_expirer.poll()
@@ -429,6 +434,24 @@ class Frontend:
             self.batcher.propose()
         if self.barrier.queued:
             self._engine.read_barrier(self.barrier.take())
+
+    def _restart(self) -> None:
+        """Recover from a turn whose events were dropped (invariant 4)."""
+        self._engine.step_down()
+        for connection in self.connections:
+            connection.close()
+
+    def _keep_house(self) -> None:
+        # After a restart, serving comes before listings.
+        if not self._engine.is_replaying and self._machine.index_names() and gc.isenabled():
+            # Move the index's new lists to the oldest generation. They are too few to trigger a
+            # collection, so a later young collection would visit every name in one pause.
+            gc.collect(1)
+        self._refresh_usage()
+        self.quota.poll()
+        self._timekeeper.poll()
+        if self.monitor.poll():
+            self._slow_disk_transfer.poll()
 
     def _refresh_usage(self) -> None:
         now, usage = self.connections.shared.clock.now(), self.connections.usage
@@ -459,7 +482,8 @@ class Frontend:
                 self._timer_usage.count(applied.timers)
         for applied, batch in events.applied:
             if batch is not None:
-                self.batcher.deliver_results(batch, applied.results)
+                for session_id in self.batcher.deliver_results(batch, applied.results):
+                    self._disconnect(session_id)
         if events.reads:
             self.barrier.run(chain.from_iterable(events.reads))
         for applied, _ in events.applied:
@@ -519,6 +543,12 @@ class Frontend:
                     asyncio.get_running_loop().call_soon(connection.close)
                 else:
                     connection.close()
+
+    def _disconnect(self, session_id: int) -> None:
+        """Close the connection of a session that has missed a response, so that its client retries."""
+        entry = self.session_expirer.entries.get(session_id)
+        if entry is not None and entry.connection is not None:
+            entry.connection.close()
 
     def _end_session(self, session_id: int, revoked: list[str]) -> None:
         entry = self.session_expirer.on_ended(session_id)

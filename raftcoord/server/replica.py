@@ -37,6 +37,7 @@ from raftcoord.server.frontend import Frontend
 from raftcoord.server.health.operator_warnings import QUARANTINE_DIRECTORIES, BackupHealth, OperatorWarnings
 from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import has_applied
+from raftcoord.server.health.unexpected_errors import UnexpectedErrors
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.leader.auto_backup import AutoBackup
 from raftcoord.server.metrics import Metrics
@@ -75,6 +76,7 @@ class ReplicaServer:
             limit.
         count_from: in a new cluster, fencing tokens, revisions and offsets start above this number.
         ends_with_owner: whether a parent process such as `raftcoord up` runs this replica.
+        errors: the record that the event loop's exception handler writes to.
     """
 
     def __init__(
@@ -87,6 +89,7 @@ class ReplicaServer:
         store_bytes_fit: tuple[int, ...] = (),
         count_from: int = 0,
         ends_with_owner: bool = False,
+        errors: UnexpectedErrors | None = None,
     ) -> None:
         self.config = config
         self.metrics = Metrics()
@@ -94,6 +97,7 @@ class ReplicaServer:
         self._fd_budget = fd_budget or FdBudget(config.limits.connections_max)
         self._runtime = runtime if runtime is not None else Runtime()
         self._started_at = self._runtime.clock.now()
+        self._errors = errors or UnexpectedErrors(self._runtime.clock)
         self._fatal: BaseException | None = None
         self._has_failed = asyncio.Event()
         self._listener: asyncio.AbstractServer | None = None
@@ -234,6 +238,7 @@ class ReplicaServer:
             audit_error=audit_log_error(),
             unrepaired=status.unrepaired,
             has_lost_log_end=status.has_lost_log_end,
+            errors=self._errors.summary(),
             connections=self.frontend.connections.limit_usage(),
         )
 

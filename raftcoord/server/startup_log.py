@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from raftcoord.raft.interface import EngineStatus
+from raftcoord.runtime.tasks import restarts
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.eligibility import without_fallback
 
@@ -36,6 +37,7 @@ def weak_getter(server: ReplicaServer, getter: Callable[[ReplicaServer], T]) -> 
     return get
 
 
+@restarts
 async def report_startup_progress(status: Callable[[], EngineStatus | None]) -> None:
     """Periodically log what the replica is waiting for, until `status` returns None."""
     previous: EngineStatus | None = None  # the last status reported as waiting

@@ -4,11 +4,12 @@ Extending a deadline does not touch the heap: the owner updates its item, and th
 when the old time comes up. A request thus costs one assignment, even with tens of thousands of sessions.
 
 Invariants:
-  1. An item is reported at or after its deadline, and at most once per `add`.
+  1. An item is reported at or after its deadline, and at most once per `add` unless `on_due` raises.
   2. While an item is in the heap, its deadline only moves later.
   3. Pending input counts: an item is reported only if its deadline still stands after the event loop has read
      everything that had arrived by then. Otherwise a replica that was paused, or stalled on a slow disk,
      would mistake its own silence for its clients'.
+  4. An exception loses no item: the items that were being handled are checked again after a backoff.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from raftcoord.runtime import Clock
+from raftcoord.runtime.tasks import RestartBackoff, report_unexpected
 
 POLL_EVERY_S: Final = 1.0  # event loop timers stop while the host is suspended
 # Items that their owner has dropped leave the heap within this time.
@@ -35,7 +37,7 @@ class TimerHeap(Generic[T]):
         on_due: called with the expired items, which have been removed from the heap.
     """
 
-    __slots__ = ("_clock", "_count", "_deadline_of", "_due_at", "_heap", "_on_due", "_timer")
+    __slots__ = ("_backoff", "_clock", "_count", "_deadline_of", "_due_at", "_heap", "_on_due", "_timer")
 
     def __init__(
         self,
@@ -50,6 +52,7 @@ class TimerHeap(Generic[T]):
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
+        self._backoff = RestartBackoff()
 
     def __repr__(self) -> str:
         return f"<TimerHeap items={len(self._heap)} timer={'on' if self._timer else 'off'}>"
@@ -101,12 +104,14 @@ class TimerHeap(Generic[T]):
         popped = []
         while self._heap and self._heap[0][0] <= now:
             popped.append(heapq.heappop(self._heap)[2])
-        due = self._still_due(popped, now)
-        if due:
-            # uvloop runs timers before I/O, so wait two iterations for pending input (invariant 3).
-            loop = asyncio.get_running_loop()
-            loop.call_soon(loop.call_soon, self._report, due, now, self._heap)
-        self._schedule()
+        try:
+            if due := self._still_due(popped, now):
+                # uvloop runs timers before I/O, so wait two iterations for pending input (invariant 3).
+                loop = asyncio.get_running_loop()
+                loop.call_soon(loop.call_soon, self._report, due, now, self._heap)
+            self._schedule()
+        except Exception as error:
+            self._retry(popped, error)
 
     def _still_due(self, items: list[T], now: float) -> list[T]:
         """Return the items that are due at `now`, and put those with a later deadline back on the heap."""
@@ -122,8 +127,23 @@ class TimerHeap(Generic[T]):
         return due
 
     def _report(self, items: list[T], checked_at: float, heap: list[tuple[float, int, T]]) -> None:
-        if heap is self._heap:  # otherwise `clear` was called in the meantime
+        if heap is not self._heap:  # `clear` was called in the meantime
+            return
+        try:
             due = self._still_due(items, checked_at)
             self._schedule()
             if due:
                 self._on_due(due)
+        except Exception as error:
+            self._retry(items, error)
+
+    def _retry(self, items: list[T], error: Exception) -> None:
+        """Put back the items that an exception has interrupted (invariant 4), each of them once."""
+        report_unexpected(error, "TimerHeap")
+        interrupted = set(map(id, items))
+        self._heap[:] = [entry for entry in self._heap if id(entry[2]) not in interrupted]
+        heapq.heapify(self._heap)
+        retry_at = self._clock.now() + self._backoff.next_s()
+        for item in items:
+            self._push(retry_at, item)
+        self._schedule()

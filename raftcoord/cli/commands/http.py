@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord.cli.exits import CommandError, Exit, reject_on_windows
+from raftcoord.cli.library_warnings import stop_showing_library_warnings
 from raftcoord.cli.options import address_option, cluster_addresses, root_option
 from raftcoord.cli.output import echo_best_effort
 from raftcoord.client.addresses import KnownReplicas, address_from_environment
@@ -152,6 +153,7 @@ def _run(config: HttpConfig, log_level: str, log_format: str) -> None:
     from raftcoord.server.host.fd_limit import raise_file_limit
     from raftcoord.server.logs import configure_logging
 
+    stop_showing_library_warnings()
     configure_logging(log_level, log_format)
     if config.certificate is not None:
         config.certificate.log_startup_warnings()

@@ -76,6 +76,14 @@ class _Rejection(msgspec.Struct, frozen=True):
     payload: Any
 
 
+_OUTDATED: Final = _Rejection(None, "has older data than this client has already seen")
+_OUTDATED_ADVICE: Final = (
+    "If a restore or recovery has replaced that cluster, stop its old replicas. If it is the only cluster, "
+    "its data directories were rolled back, as with VM snapshots, and acknowledged writes are lost: restart "
+    "this application to accept that, or run `raftcoord recover`, which also keeps fencing tokens unique"
+)
+
+
 class LeaderDiscovery:
     """Searches for the leader on behalf of one client, and remembers hints and failures between rounds.
 
@@ -138,6 +146,8 @@ class LeaderDiscovery:
         if limit := self.exceeded_limit:
             setting = ", or raise `limits.connections_max` on the replicas" if "connections" in limit else ""
             return f"Close unused clients and use one client per process{setting}"
+        if _OUTDATED in self._rejections.values():
+            return _OUTDATED_ADVICE
         silent = [str(endpoint) for endpoint, rejection in self._rejections.items() if rejection.code is None]
         if silent and len(silent) < len(self._rejections):
             return (
@@ -344,10 +354,7 @@ class LeaderDiscovery:
         if isinstance(response, Welcome) and not self._replicas.confirm_cluster(
             response.cluster, response.session_id
         ):
-            response = _Rejection(
-                None,
-                "belongs to the old cluster, which has since been replaced by a restore; stop this replica",
-            )
+            response = _OUTDATED
         if isinstance(response, Welcome):
             return response
         if response.code in STANDBY_CODES and (connection.proof is not None or connection is standby):

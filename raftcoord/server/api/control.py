@@ -28,6 +28,7 @@ from raftcoord.protocol.sessions import SESSIONS_LISTED, CloseSession
 from raftcoord.protocol.usage import UsageReport
 from raftcoord.protocol.versions import DETACH_SINCE, SESSION_LIST_SINCE
 from raftcoord.raft.interface import Engine, NotLeaderError
+from raftcoord.runtime.tasks import start_background
 from raftcoord.server.admin.dispatch import READ_ONLY_REQUESTS, AdminApi, validate_arguments
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads, Subscribers, subscriber_lags_of
@@ -357,7 +358,7 @@ class Control:
         work = self._respond_when_done(connection, request_id, request(**validated))
         if name not in READ_ONLY_REQUESTS:
             work = self._with_audit(connection, name, arguments, work)
-        task = asyncio.get_running_loop().create_task(work)
+        task = start_background(work)
         self._tasks[task] = None
         task.add_done_callback(lambda task: self._tasks.pop(task, None))
 
@@ -376,6 +377,9 @@ class Control:
             code, payload = Code.REFUSED, str(error)
         except FatalError as error:
             code, payload = Code.SHUTTING_DOWN, str(error)
+        except Exception:
+            connection.close()  # as for any other request; otherwise the client would wait for its timeout
+            raise
         connection.respond(request_id, code, payload)
         return code
 

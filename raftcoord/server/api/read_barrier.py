@@ -11,6 +11,7 @@ Invariants:
      They need no second barrier, because the applied state only gets newer. Other work does not wait for
      them, because keep-alives must be answered in time.
   4. A token never holds more slots in the queue than it leaves free.
+  5. An exception in one client's work affects no other client.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
+from raftcoord.runtime.tasks import report_unexpected
 from raftcoord.server.net.backlog import Backlog
 from raftcoord.server.net.connection import Connection
 
@@ -101,7 +103,10 @@ class ReadBarrier:
                 self._pending_by_token[connection.principal] -= 1
             if not is_read:
                 started_at = now()  # deferring other clients' reads took time
-            function(connection, argument)
+            try:
+                function(connection, argument)
+            except Exception as error:
+                _fail(connection, error)
             ended_at = now()
             connection.busy_s += ended_at - started_at
             started_at = ended_at
@@ -111,7 +116,10 @@ class ReadBarrier:
     ) -> None:
         function, argument = read
         self._decrement_pending(connection.principal)
-        function(connection, argument)
+        try:
+            function(connection, argument)
+        except Exception as error:
+            _fail(connection, error)
 
     def abort(self, items: list[Work], fallback: Callable[[Connection, Any], None]) -> None:
         """Call `fallback` instead of each item's function, because its barrier failed."""
@@ -133,3 +141,8 @@ class ReadBarrier:
         self._pending_by_token.clear()
         self._backlog.clear()
         self.queued = []
+
+
+def _fail(connection: Connection, error: Exception) -> None:
+    report_unexpected(error, "ReadBarrier")
+    connection.close()  # so that the client retries, instead of waiting for a response

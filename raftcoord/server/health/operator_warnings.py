@@ -17,14 +17,17 @@ from typing import Final
 
 import msgspec
 
+from raftcoord.runtime.tasks import restarts
 from raftcoord.runtime.tls import CertificateExpiry
 from raftcoord.server.health.commit_latency import SlowCommits
+from raftcoord.server.health.unexpected_errors import ErrorSummary
 
 DAY_S: Final = 86_400
 CERTIFICATE_WARNING_S: Final = 30 * DAY_S  # before expiry
 BACKUP_WARNING_S: Final = 2 * DAY_S
 SLOW_SYNC_MS: Final = 100  # a bucket bound: over a fifth of the fsyncs took over 50 ms (`FsyncLatency`)
 CONNECTIONS_WARNING_RATIO: Final = 0.9
+ERROR_WARNING_S: Final = 15 * 60  # after an unexpected error; limited, because a request may have caused it
 QUARANTINE_DIRECTORIES: Final = (
     "damaged",
     "given_up",
@@ -88,6 +91,7 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         audit_error: why the latest write to the audit log failed.
         unrepaired: corruption that a disk check or a follower found, and that is still on disk.
         has_lost_log_end: whether this replica started without the end of its log (`end_of_log_lost`).
+        errors: the exceptions that no code expected.
     """
 
     now_s: float = 0.0
@@ -104,6 +108,7 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     audit_error: str = ""
     unrepaired: str = ""
     has_lost_log_end: bool = False
+    errors: ErrorSummary = ErrorSummary()
     connections: ConnectionUsage = ConnectionUsage()
 
     def warnings(self) -> dict[str, str]:
@@ -157,7 +162,16 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         if self.audit_error:
             text = f"the audit log cannot be written ({self.audit_error})"
             yield "audit_log", f"{text}. Check the free space and permissions of the data directory"
+        if self.errors.ago_s is not None and self.errors.ago_s < ERROR_WARNING_S:
+            yield "unexpected_error", self._errors_text(self.errors.total, self.errors.ago_s)
         yield from self._backup_warnings()
+
+    def _errors_text(self, total: int, ago_s: float) -> str:
+        return (
+            f"an unexpected error occurred {_format_duration(ago_s)} ago ({total:,} since this replica "
+            "started). Report the `unexpected_error` in its log as a bug, and restart the replica if the "
+            "error recurs"
+        )
 
     def _connections_text(self, token: str, count: int) -> str:
         owner = f"the token {token!r}" if token else "clients without a token"
@@ -201,6 +215,7 @@ def _format_duration(seconds: float) -> str:
     return "1 second"
 
 
+@restarts
 async def log_warnings(get_warnings: Callable[[], OperatorWarnings | None]) -> None:
     """Log operator warnings periodically, until `get_warnings` returns None."""
     loop, logged_at = asyncio.get_running_loop(), dict[str, float]()

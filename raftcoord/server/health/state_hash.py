@@ -23,6 +23,7 @@ from raftcoord.machine import Machine
 from raftcoord.machine.outcome import HashCheckFinished, HashCheckStarted
 from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.cluster import DIGEST_BYTES
+from raftcoord.runtime.tasks import start_background
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.metrics import Metrics
 
@@ -69,7 +70,7 @@ class StateHasher:
             if event.slices is None:
                 self._report_digest(event.number, b"")
             else:
-                task = loop.create_task(self._hash(event))
+                task = start_background(self._hash(event))
                 self._tasks[task] = None
                 task.add_done_callback(lambda task: self._tasks.pop(task, None))
 

@@ -25,6 +25,7 @@ from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import Engine, NotLeaderError, OpenSnapshot
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.runtime.redaction import describe_error
+from raftcoord.runtime.tasks import start_background
 from raftcoord.server.admin.backup import open_for_backup
 from raftcoord.server.admin.dispatch import AdminHandler
 from raftcoord.server.config.settings import ServerConfig
@@ -74,7 +75,7 @@ class AutoBackup:
     def start(self) -> None:
         """Start the backup task if `backup_dir` is set. Call from the event loop, once the engine runs."""
         if self._config.backup_dir:
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = start_background(self._run())
 
     async def stop(self) -> None:
         """Cancel any running backup, and give its process time to remove the partial file."""

@@ -24,6 +24,7 @@ from raftcoord.protocol.cluster import BeginComparison, EndComparison
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.runtime import Clock
+from raftcoord.runtime.tasks import restarts, start_background
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.proposals.internal_proposer import InternalProposer
@@ -77,7 +78,7 @@ class CorruptionChecker:
     def promote(self) -> None:
         """Start periodic checks, unless they are disabled."""
         if self._every_s:
-            self._task = asyncio.get_running_loop().create_task(self._check_periodically())
+            self._task = start_background(self._check_periodically())
 
     def demote(self) -> None:
         """Cancel periodic checks."""
@@ -90,6 +91,7 @@ class CorruptionChecker:
             self._task.cancel()
             await asyncio.wait([self._task])
 
+    @restarts
     async def _check_periodically(self) -> None:
         with contextlib.suppress(NotLeaderError):
             while True:

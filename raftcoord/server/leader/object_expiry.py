@@ -9,6 +9,7 @@ Invariants:
      from the last timestamp, so a failover extends every TTL by the time since then.
   3. A second batch is proposed for the same deadline only after `RETRY_S`, or if the first was applied
      without expiring all due objects.
+  4. After an exception, the timer fires again.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from raftcoord.runtime.tasks import RestartBackoff, report_unexpected
 from raftcoord.server.proposals.batcher import Batcher
 
 RETRY_S: Final = 1.0
@@ -33,7 +35,15 @@ class ObjectExpirer:
         machine_now_ms: returns the timestamp of the last applied batch.
     """
 
-    __slots__ = ("_batcher", "_deadline_ms", "_is_leading", "_machine_now_ms", "_next_deadline_ms", "_timer")
+    __slots__ = (
+        "_backoff",
+        "_batcher",
+        "_deadline_ms",
+        "_is_leading",
+        "_machine_now_ms",
+        "_next_deadline_ms",
+        "_timer",
+    )
 
     def __init__(
         self,
@@ -45,6 +55,7 @@ class ObjectExpirer:
         self._batcher = batcher
         self._next_deadline_ms = next_deadline_ms
         self._machine_now_ms = machine_now_ms
+        self._backoff = RestartBackoff()
         self._is_leading = False
         self._deadline_ms: int | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -98,6 +109,13 @@ class ObjectExpirer:
         return min(deadline_ms, stale_ms) - self._batcher.now_ms()
 
     def _on_timer(self) -> None:
+        try:
+            self._propose_if_due()
+        except Exception as error:
+            report_unexpected(error, "ObjectExpirer")
+            self._arm_timer(round(1000 * self._backoff.next_s()))
+
+    def _propose_if_due(self) -> None:
         deadline_ms = self._deadline_ms
         assert deadline_ms is not None
         remaining_ms = self._remaining_ms(deadline_ms)

@@ -9,6 +9,7 @@ Invariants:
   3. All times come from the agreed wall clock (`agreed_clock.py`).
   4. A schedule that is ahead of the wall clock is reset, so a clock that was briefly wrong does not stall it.
      The state machine then skips the runs that have already fired, and the other runs fire.
+  5. An exception loses no run. If it comes from planning one schedule, it delays no other schedule.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.permissions import path_of
 from raftcoord.protocol.requests import Command
 from raftcoord.runtime import Clock
+from raftcoord.runtime.redaction import describe_error
+from raftcoord.runtime.tasks import RestartBackoff, report_unexpected
 from raftcoord.server.health.agreed_clock import SKEW_LIMIT_MS
 from raftcoord.server.proposals.batcher import Batcher
 
@@ -118,6 +121,7 @@ class Scheduler:
     """
 
     __slots__ = (
+        "_backoff",
         "_batcher",
         "_clock",
         "_late",
@@ -151,6 +155,7 @@ class Scheduler:
         self._timer: asyncio.TimerHandle | None = None  # None while an operation is in flight
         self._offset_s = 0.0  # wall clock minus monotonic clock
         self._unreadable = set[bytes]()
+        self._backoff = RestartBackoff()
         self.busy_s_by_token = defaultdict[str, float](float)  # the frontend collects and clears it
 
     def __repr__(self) -> str:
@@ -233,6 +238,19 @@ class Scheduler:
 
     def _on_timer(self) -> None:
         self._timer = None
+        try:
+            self._step()
+        except Exception as error:
+            self._restart(error)
+
+    def _restart(self, error: Exception) -> None:
+        """Plan all schedules again after a backoff. The state machine rejects a duplicate run."""
+        report_unexpected(error, "Scheduler")
+        self._unplanned = deque(self._machine.schedules.table)
+        self._stop_timer()
+        self._timer = asyncio.get_running_loop().call_later(self._backoff.next_s(), self._on_timer)
+
+    def _step(self) -> None:
         now_ms, started_at = self._wall_clock_ms(), self._clock.now()
         before_s, self._offset_s = self._offset_s, now_ms / 1000 - started_at
         if self._offset_s < before_s - SKEW_LIMIT_MS / 1000:
@@ -281,17 +299,23 @@ class Scheduler:
         def on_applied(sequence: int, code: int, payload: Any) -> None:
             if self._term_marker is not term_marker:
                 return
-            for run, error_code in zip(runs, [code] * len(runs) if code else payload, strict=True):
-                schedule = self._machine.schedules.table.get(run.name)
-                if not error_code:
-                    self._late.discard(run.name)
-                elif schedule is not None:
-                    self._postpone(schedule, now_ms + _retry_delay_ms(error_code), now_ms)
-            self._arm_timer()
+            try:
+                self._on_applied(runs, [code] * len(runs) if code else payload, now_ms)
+            except Exception as error:
+                self._restart(error)
 
         epoch_ms = max(0, now_ms - self._batcher.now_ms())
         command: Command[Any] = Command(0, 0, 0, TakeTurns(runs, now_ms, epoch_ms))
         return self._batcher.submit(on_applied, command, bounded=False)
+
+    def _on_applied(self, runs: list[Turn], error_codes: list[int], now_ms: int) -> None:
+        for run, error_code in zip(runs, error_codes, strict=True):
+            schedule = self._machine.schedules.table.get(run.name)
+            if not error_code:
+                self._late.discard(run.name)
+            elif schedule is not None:
+                self._postpone(schedule, now_ms + _retry_delay_ms(error_code), now_ms)
+        self._arm_timer()
 
     def _plan_and_charge(self, schedule: Any, now_ms: int) -> Turn | int:
         """Call `_plan_run`, and charge the schedule's token for planning and applying the run."""
@@ -305,6 +329,7 @@ class Scheduler:
 
     def _plan_run(self, schedule: Any, now_ms: int) -> Turn | int:
         """Return the run to propose for a schedule, or the time at which to check it again."""
+        has_failed = schedule.name in self._unreadable
         self._unreadable.discard(schedule.name)
         try:
             times = cron.parse_schedule(schedule.definition.times)
@@ -316,10 +341,17 @@ class Scheduler:
                 return due_ms if due_ms == next_ms else _make_run(schedule, [], last_ms, due_ms)
             return self._plan_due_run(schedule, times, due_ms, now_ms)
         except ValueError as error:  # for example, a time zone that this host does not know
-            name = path_of(schedule.name) or schedule.name.hex()
-            logger.error("schedule_unreadable name=%r error=%s", name, error)
-            self._unreadable.add(schedule.name)
-            return now_ms + _DENIED_RETRY_MS
+            problem = str(error)
+        except Exception as error:
+            if not has_failed:  # count it once, or one client's schedule could keep the replica degraded
+                report_unexpected(error, "Scheduler")
+                self._unreadable.add(schedule.name)
+                return now_ms + _RETRY_MS
+            problem = describe_error(error)
+        name = path_of(schedule.name) or schedule.name.hex()
+        logger.error("schedule_unreadable name=%r error=%s", name, problem)
+        self._unreadable.add(schedule.name)
+        return now_ms + _DENIED_RETRY_MS
 
     def _plan_due_run(self, schedule: Any, times: Any, due_ms: int, now_ms: int) -> Turn | int:
         schedules, definition = self._machine.schedules, schedule.definition

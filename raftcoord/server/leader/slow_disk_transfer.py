@@ -21,6 +21,7 @@ from typing import Final
 
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.runtime import Clock
+from raftcoord.runtime.tasks import start_background
 from raftcoord.server.health.operator_warnings import SLOW_SYNC_MS
 from raftcoord.server.health.reports import Reports
 
@@ -78,7 +79,7 @@ class SlowDiskTransfer:
             and self.is_at_rest
         ):
             self._next_transfer_at = now + RETRY_S
-            self._transfer = asyncio.get_running_loop().create_task(self._transfer_leadership(target))
+            self._transfer = start_background(self._transfer_leadership(target))
 
     def _find_faster_voter(self) -> str | None:
         """Return the id of the eligible voter with the fastest disk, or None if none is fast enough."""

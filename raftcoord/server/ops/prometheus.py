@@ -113,6 +113,8 @@ def _background_families(observation: Observation) -> Iterator[Metric]:
     for task, is_failing in facts.failing_tasks().items():
         failing.add_metric([task], int(is_failing))
     yield failing
+    text = "Exceptions that no code expected, in background work or a request. Each is a bug."
+    yield CounterMetricFamily(_PREFIX + "unexpected_errors", text, value=facts.errors.total)
     text = "1 if this replica started without the end of its log (`end_of_log_lost`)."
     yield _gauge("log_end_lost", text, int(facts.has_lost_log_end))
 
