@@ -1,8 +1,8 @@
 """The rule for background work, which has no caller to receive its exceptions.
 
-`start_background` starts all such work; `tests/repository/test_background_work.py` rejects other ways. Errors go
-to the event loop's exception handler. In a client, asyncio logs them. A replica or gateway logs them without
-user data, and a replica counts them. In a simulation, they fail the run.
+`start_background` starts all such work; `tests/repository/test_background_work.py` rejects other ways.
+Errors go to the event loop's exception handler. In a client, asyncio logs them. A replica or gateway logs
+them without user data, and a replica counts them. In a simulation, they fail the run.
 
 Invariants:
   1. An unexpected exception is reported when it happens, even if something still refers to the task.

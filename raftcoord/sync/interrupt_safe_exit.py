@@ -26,6 +26,7 @@ from types import FrameType, MethodType, TracebackType
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftcoord.client import green
+from raftcoord.client.background import start_background
 from raftcoord.client.call_owner import on_behalf_of, set_caller
 from raftcoord.client.logs import get_logger, warn_changed
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
@@ -151,7 +152,7 @@ def _release_abandoned(block: _Block, still_holds: Callable[[], bool], owner: th
         interrupt = asyncio.CancelledError()
         with on_behalf_of(owner):
             exit_call = block._entered().__aexit__(type(interrupt), interrupt, None)
-            asyncio.ensure_future(exit_call)  # noqa: RUF006  # the client keeps it alive
+            start_background(exit_call)  # the client keeps it alive
 
 
 def _check_opcodes() -> None:

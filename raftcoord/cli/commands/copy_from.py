@@ -24,6 +24,7 @@ from raftcoord.console.texts import count_text, name_text
 from raftcoord.objects.client.names_handle import KINDS, checked_prefix
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
+from raftcoord.runtime.tasks import start_background
 
 PROGRESS_EVERY_S: Final = 2.0
 _NAMES_SHOWN_MAX: Final = 10
@@ -167,7 +168,7 @@ async def _copy_with_progress(
             done = min(copier.report.handled, total)
             echo_best_effort(f"{done:,} of {total:,} objects and items ({100 * done // total} %)", sys.stderr)
 
-    progress = asyncio.create_task(show())
+    progress = start_background(show())
     try:
         await copier.copy(selected)
     finally:

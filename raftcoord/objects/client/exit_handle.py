@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Coroutine
 from typing import Any, Final
 
 from msgspec.structs import force_setattr, replace
 
 from raftcoord.client import fencing
+from raftcoord.client.background import start_background
 from raftcoord.client.call_owner import Owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import CLOSE_TIMEOUT_S, Core, log_unconfirmed
@@ -28,7 +29,7 @@ from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find, List
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.objects.variable.service_handle import registrations
-from raftcoord.protocol.errors import ClientClosed
+from raftcoord.protocol.errors import ClientClosed, RaftcoordError
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name
 
@@ -58,11 +59,10 @@ async def release_all_except(client: AsyncClientBase, is_running: Callable[[Owne
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
-            await asyncio.gather(
+            await _try_all(
                 *map(release, ended, releases),
                 *map(variables.delete, known),
                 variables.delete_all(client.namespace),
-                return_exceptions=True,
             )
     log_unconfirmed(unconfirmed.values())
 
@@ -116,8 +116,14 @@ class _EphemeralVariables:
             and entry.name not in self._kept
             and self._session.id in dict(entry.holders)
         ]
-        await asyncio.gather(*map(self._send, deletions), return_exceptions=True)
+        await _try_all(*map(self._send, deletions))
 
     async def _send(self, operation: Operation[Any]) -> Any:
         code, payload = await self._core.request(operation, None, self._session)
         return None if code else payload
+
+
+async def _try_all(*calls: Coroutine[Any, Any, Any]) -> None:
+    """Run the calls concurrently. What the cluster rejects is left to the end of the session."""
+    tasks = [start_background(call, expected=RaftcoordError) for call in calls]
+    await asyncio.gather(*tasks, return_exceptions=True)
