@@ -77,10 +77,10 @@ def repeat(sample: Path, target: Path, length_s: float) -> None:
     target.mkdir()
     with (target / HISTORY).open("w", encoding="utf-8") as file:
         for copy in range(copies):
-            for line in lines:
+            for index, line in enumerate(lines, start=copy * len(lines)):
                 event = json.loads(_OBJECT.sub(f"{copy:04}", line))
                 event |= {"time": event["time"] + copy * span_ns, "value": _shifted_value(event, copy)}
-                file.write(json.dumps(event, separators=(",", ":")) + "\n")
+                file.write(json.dumps(event | {"index": index}, separators=(",", ":")) + "\n")
     stored["settings"]["time_limit_s"] = copies * span_ns / 1e9
     (target / RESULTS).write_text(json.dumps(stored), encoding="utf-8")
 

@@ -40,6 +40,10 @@ _DECODER: Final = json.JSONDecoder(
 )
 
 
+class IncompleteHistory(Exception):
+    """A history lacks events. No verdict on it can be trusted: the gap may hide a violation, or fake one."""
+
+
 class Recorder:
     """Appends events to a history file.
 
@@ -147,11 +151,35 @@ class Call:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Yield the events in a file, dropping a partial last line left by a killed process."""
+    """Yield the events in a process's own file, dropping a partial last line left by a killed process."""
     with path.open(encoding="utf-8") as file:
         for line in file:
             if line.endswith("\n"):
                 yield _DECODER.decode(line)
+
+
+def read_history(path: Path) -> list[Event]:
+    """Return the events of a merged history. Blank lines and a byte order mark are ignored.
+
+    Raises:
+        IncompleteHistory: the last line is cut off, or the events' numbers have a gap.
+        ValueError: a line is not JSON.
+    """
+    events: list[Event] = []
+    with path.open(encoding="utf-8-sig") as file:
+        for number, line in enumerate(file, start=1):
+            if not line.strip():
+                continue
+            try:
+                event = _DECODER.decode(line)
+            except ValueError as error:
+                if not line.endswith("\n"):
+                    raise IncompleteHistory(f"it ends in the middle of line {number}") from None
+                raise ValueError(f"line {number} is not JSON") from error
+            if "index" in event and event["index"] != len(events):
+                raise IncompleteHistory(f"line {number} has event {event['index']} instead of {len(events)}")
+            events.append(event)
+    return events
 
 
 def merge(parts: Iterable[Path], target: Path) -> None:

@@ -25,7 +25,14 @@ from typing import Any, Final
 
 from raftcoord.local.lifeline import Lifeline
 
-_TOOLS: Final = ("unshare", "nsenter", "ip", "nft", "tc")
+# The programs that network faults need, and their Debian packages.
+_TOOLS: Final = {
+    "unshare": "util-linux",
+    "nsenter": "util-linux",
+    "ip": "iproute2",
+    "nft": "nftables",
+    "tc": "iproute2",
+}
 _INSIDE: Final = "JEPSEN_TESTS_NAMESPACE"
 _SUBNET: Final = "10.77.0"
 _OWN_NUMBER: Final = 254
@@ -53,6 +60,14 @@ def enter_namespaces() -> bool:
 def missing_tools() -> list[str]:
     """Return the executables that network faults need and that are not installed."""
     return [tool for tool in _TOOLS if shutil.which(tool) is None]
+
+
+def why_no_namespaces() -> str:
+    """Say why a run is not in its own namespaces, and what to do."""
+    if missing := missing_tools():
+        packages = " ".join(sorted({_TOOLS[tool] for tool in missing}))
+        return f"not on the PATH: {', '.join(missing)} (on Debian: apt-get install {packages})"
+    return "network namespaces need root or unprivileged user namespaces, and a run without --no-network"
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ DISCONNECTION: Final = "disconnection"
 RESTART: Final = "restart"
 TOKEN_REFUSED: Final = "refused token"
 OUTAGE_MIN_S: Final = 1.0
+_RECONNECT_MAX_S: Final = 10.0  # after a restart; a replica that takes longer has another problem
 
 
 class Timeline:
@@ -70,7 +71,10 @@ class Timeline:
         if len(serving) > 1:
             self.split = serving
         leader = statuses.get(find_leader(statuses) or "")
-        news = [*self._restarts(statuses.values(), now_s), *self._leader_change(leader, asked_s, now_s)]
+        news = [
+            *self._restarts(statuses.values(), asked_s, now_s),
+            *self._leader_change(leader, asked_s, now_s),
+        ]
         self._ended += news
         if not statuses and any(map(_is_refusal, results.values())):
             current = {(TOKEN_REFUSED, "the replicas refused the run's token")}
@@ -92,7 +96,7 @@ class Timeline:
         """
         times = [start_s, *sorted(at for at in self._successes_s if start_s < at < end_s), end_s]
         gaps = [gap for gap in pairwise(times) if gap[0] < recovered_s]
-        faults = [*self._ended]
+        faults = _merge_restarts(self._ended)
         for (name, text), since_s in self._ongoing.items():
             faults.append(Fault(name=name, start_s=since_s, end_s=end_s, text=f"{text}, until the end"))
         for before, after in gaps:
@@ -120,11 +124,11 @@ class Timeline:
             if previous and previous != leader:
                 yield Fault(name=LEADER_CHANGE, start_s=seen_s, end_s=now_s, text=f"{previous} to {leader}")
 
-    def _restarts(self, statuses: Iterable[Status], now_s: float) -> Iterable[Fault]:
+    def _restarts(self, statuses: Iterable[Status], asked_s: float, now_s: float) -> Iterable[Fault]:
         for status in statuses:
             name = status["name"]
             seen_s, before = self._replicas.get(name, (now_s, status))
-            self._replicas[name] = now_s, status
+            self._replicas[name] = asked_s, status
             old, new = before["version"], status["version"]
             is_restarted = status["uptime_s"] < before["uptime_s"] or old != new
             if is_restarted and not self.split:  # two clusters may share names
@@ -140,6 +144,28 @@ class Timeline:
         peers = [peer for status in statuses.values() for peer in status["peers"]]
         reached = {one["name"] for one in (*statuses.values(), *(one for one in peers if one["connected"]))}
         return {peer["name"] for peer in peers} - reached
+
+
+def _merge_restarts(faults: list[Fault]) -> list[Fault]:
+    """Make the disconnection of a restarting replica a part of its restart.
+
+    A disconnection is a separate fault if the old process responded to a later poll, as in a partition, or
+    if it outlasted the restart.
+    """
+    merged = [fault for fault in faults if fault.name != DISCONNECTION]
+    for fault in (fault for fault in faults if fault.name == DISCONNECTION):
+        for index, restart in enumerate(merged):
+            if (
+                restart.name == RESTART
+                and restart.text.partition(",")[0] == fault.text
+                and restart.start_s <= fault.start_s < restart.end_s
+                and fault.end_s <= restart.end_s + _RECONNECT_MAX_S
+            ):
+                merged[index] = replace(restart, end_s=max(restart.end_s, fault.end_s))
+                break
+        else:
+            merged.append(fault)
+    return merged
 
 
 def _is_refusal(result: StatusResult) -> bool:

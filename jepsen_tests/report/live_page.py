@@ -69,7 +69,6 @@ def write_live_page(directory: Path, settings: Settings, clock: WallClock, analy
     """Write the report of a live run."""
     # The pause before the final read would look like an outage.
     charted = [call for call in analysis.calls if not call.is_final]
-    shaded = [fault for fault in analysis.faults if fault.name != RESTART]
     styles = {OUTAGE: "outage", LEADER_CHANGE: "leader"}
     body = [
         f'<h1 class="{analysis.verdict}">{analysis.verdict}</h1>',
@@ -80,7 +79,9 @@ def write_live_page(directory: Path, settings: Settings, clock: WallClock, analy
         bullet_list("What could not be checked", analysis.doubts),
         "<h2>Timeline</h2>",
         _timeline(analysis.faults, clock),
-        time_series_charts(charted, shaded, Annotations(clock.at, styles, DISCONNECTION)),
+        time_series_charts(
+            charted, analysis.faults, Annotations(clock.at, styles, f"{DISCONNECTION} or {RESTART}")
+        ),
         *call_counts(analysis),
         f"<p>Namespace: <code>{html.escape(settings.namespace)}</code></p>",
         f"<pre>{html.escape(settings.command)}</pre>",
@@ -91,9 +92,15 @@ def write_live_page(directory: Path, settings: Settings, clock: WallClock, analy
 def _by_importance(problems: Iterable[Problem]) -> list[Problem]:
     """Sort proven problems first. Among them, a split brain explains the rest, and so may a lost write."""
 
-    def rank(problem: Problem) -> tuple[bool, bool, bool, float]:
+    def rank(problem: Problem) -> tuple[bool, bool, bool, float, bool]:
         lost_at = _lost_at_s(problem)
-        return not problem.is_proven, problem.what != "replicas", lost_at is None, lost_at or 0
+        return (
+            not problem.is_proven,
+            problem.what != "replicas",
+            lost_at is None,
+            lost_at or 0,
+            not problem.calls,
+        )
 
     return sorted(problems, key=rank)
 
@@ -104,6 +111,11 @@ def _lost_at_s(problem: Problem) -> float | None:
     return None if lost is None or lost.returned_at is None else lost.returned_at / 1e9
 
 
+def _written_at_s(write: Call) -> float:
+    """Return when a write was acknowledged or, if its outcome is unknown, sent."""
+    return (write.returned_at or write.called_at) / 1e9
+
+
 def _describe(problem: Problem, clock: WallClock) -> str:
     if not problem.is_proven:
         return f"The check of {problem.what} was inconclusive."
@@ -111,6 +123,10 @@ def _describe(problem: Problem, clock: WallClock) -> str:
         return _sentence(problem.text)
     if (lost_at_s := _lost_at_s(problem)) is not None:
         return f"A write acknowledged at {clock.at(lost_at_s)} was lost."
+    if problem.stale:
+        observer, source = problem.stale
+        at = clock.at(observer.called_at / 1e9)
+        return f"A read at {at} returned a stale value, written at {clock.at(_written_at_s(source))}."
     meaning = _MEANINGS.get(problem.what, f"The results of the calls on {problem.what} contradict each other")
     last_s = max((call.called_at / 1e9 for call in problem.calls), default=None)
     return f"{meaning}." if last_s is None else f"{meaning} at {clock.at(last_s)}."
@@ -142,6 +158,8 @@ def _row(call: Call, problem: Problem, clock: WallClock) -> tuple[str, str, str,
         result = "acknowledged"
     else:
         result = f"returned {_shorten(call.result)}"
+    if problem.stale and call is problem.stale[0]:
+        result += f"; it found the value written at {clock.at(_written_at_s(problem.stale[1]), 3)}"
     arguments = [call.key] if call.value is None else [call.key, _shorten(call.value)]
     return (
         clock.at(call.called_at / 1e9, 3),

@@ -21,6 +21,7 @@ BARRIER: Final = f"p{PARTIES}"
 COUNT: Final = 8
 WAIT_S: Final = 0.4
 FINAL_WAIT_S: Final = 4.0  # for latches and events that are already open
+_INVITATION: Final = "party-at-barrier"  # a file in the clients' shared directory
 _LATCH: Final = frozenset({"count_down", "count", "latch_wait"})
 _EVENT: Final = frozenset({"set_event", "clear_event", "is_set", "event_wait"})
 
@@ -72,7 +73,27 @@ class Barrier:
             yield LinearizabilityCheck(what=key, model=models.EventModel(), operations=operations, calls=kept)
 
 
+async def join_waiting_party(worker: Worker) -> bool:
+    """Go to the barrier if another worker has just gone there. Return whether this worker did.
+
+    When few steps use the barrier, two parties would rarely meet by chance.
+    """
+    try:
+        (worker.shared_dir / _INVITATION).unlink()  # succeeds for only one worker
+    except FileNotFoundError:
+        return False
+    await _wait_at_barrier(worker)
+    return True
+
+
 async def _use_barrier(worker: Worker) -> None:
+    invitation = worker.shared_dir / _INVITATION
+    invitation.touch()
+    await _wait_at_barrier(worker)
+    invitation.unlink(missing_ok=True)
+
+
+async def _wait_at_barrier(worker: Worker) -> None:
     barrier = await worker.objects.make_handle("Barrier", PARTIES, BARRIER)
     left = await worker.call(
         "barrier_wait", BARRIER, None, worker.objects.invoke(barrier.wait, timeout=worker.timeout_s(WAIT_S))

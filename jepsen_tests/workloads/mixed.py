@@ -10,6 +10,7 @@ from typing import Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.workloads.barrier import join_waiting_party
 from jepsen_tests.workloads.workload import Finding, Workload
 
 _OWN: Final = __name__.rpartition(".")
@@ -29,7 +30,8 @@ class Mixed:
         self._parts: list[Workload] = [module.WORKLOAD for module in modules if hasattr(module, "WORKLOAD")]
 
     async def step(self, worker: Worker) -> None:
-        await worker.rng.choice(self._parts).step(worker)
+        if not await join_waiting_party(worker):
+            await worker.rng.choice(self._parts).step(worker)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         for part in self._parts:

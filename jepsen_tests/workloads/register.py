@@ -105,6 +105,7 @@ def _diagnose(problem: Problem, calls: Sequence[Call]) -> Problem:
     """Find the first acknowledged write that a later call missed. It is lost unless it reappears."""
     writes = [call for call in calls if call.type == "ok" and call.f != "read"]
     sources = {_written(call): call for call in calls if call.f in ("write", "cas")}
+    sources |= {call.result: call for call in writes if call.f == "add"}
     observers = [call for call in calls if _was_unset(call) or (call.type == "ok" and call.f != "write")]
     for write in sorted(writes, key=lambda call: call.returned_at or 0):
         later = [call for call in observers if call.called_at > (write.returned_at or 0)]
@@ -114,7 +115,11 @@ def _diagnose(problem: Problem, calls: Sequence[Call]) -> Problem:
                 proofs = [call for call in missing if call.f == "add" or call.is_final]
             else:
                 proofs = [] if any(_seen(call) == _written(write) for call in later) else missing
-            return replace(problem, calls=[write, (proofs or missing)[0]], lost=write if proofs else None)
+            observer = (proofs or missing)[0]
+            problem = replace(problem, calls=[write, observer], lost=write if proofs else None)
+            if source := sources.get(_seen(observer)):
+                return replace(problem, calls=[source, *problem.calls], stale=(observer, source))
+            return problem
     return problem
 
 

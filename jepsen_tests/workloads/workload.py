@@ -24,6 +24,7 @@ class Problem:
         is_proven: False if the check was inconclusive.
         calls: the calls that show the problem, for the report's timeline.
         lost: the acknowledged write that was lost, if that is the problem.
+        stale: the call that found an overwritten value, and the call that wrote that value.
     """
 
     what: str
@@ -31,6 +32,7 @@ class Problem:
     is_proven: bool = True
     calls: list[Call] = field(default_factory=list)
     lost: Call | None = None
+    stale: tuple[Call, Call] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -87,6 +87,20 @@ class TestTimeline:
             ("disconnection", "n1"),
         ]
 
+    def test_restart_is_one_row_that_covers_its_disconnection(self) -> None:
+        back = statuses("n1")
+        back["a-n3"]["uptime_s"] = 1
+        up, down = statuses("n1"), statuses("n1", down="n3")
+        assert observed(up, down, down, back) == [("restart", "n3")]
+        unconnected = back | {"a-n1": down["a-n1"]}  # n3 responds, but the leader cannot reach it
+        assert observed(up, down, unconnected, back) == [("restart", "n3")]
+        both = [("disconnection", "n3"), ("restart", "n3")]
+        assert sorted(observed(up, down, *[unconnected] * 12, back)) == both
+        assert observed(up, *[up | down] * 2, down, back) == both
+        assert observed(up, down, up, back) == both
+        assert observed(up, up | down, down, back) == [("restart", "n3")]
+        assert observed(up, statuses("n1", down="n2"), back) == [("restart", "n3"), ("disconnection", "n2")]
+
     def test_reelection_and_upgrade_are_shown(self) -> None:
         found = observed(statuses("n1"), statuses("n1", 2, uptime_s=1, version="0.8.0"))
         assert ("leader change", "n1 (term 1) to n1 (term 2)") in found
@@ -138,7 +152,7 @@ class TestTimeline:
         (
             "register",
             two_writes().call("read", None, 1).call("read", None, 2),  # stale, not lost
-            "The results of the calls on x contradict each other at 12:00:05.",
+            "A read at 12:00:05 returned a stale value, written at 12:00:02.",
         ),
         (
             "register",
@@ -148,7 +162,7 @@ class TestTimeline:
         (
             "register",
             History().call("add", 1, 1).call("add", 1, 2).call("read", None, 1).call("add", 1, 3),
-            "The results of the calls on x contradict each other at 12:00:05.",
+            "A read at 12:00:05 returned a stale value, written at 12:00:02.",
         ),
         (
             "queue",
@@ -183,10 +197,11 @@ def test_live_report_shows_decisive_calls_before_wall_clock_timeline(tmp_path: P
     analyze(stored_run(tmp_path, two_writes().call("read", None, 1), **notes))
     page = (tmp_path / "report.html").read_text()
     parts = [
+        "write(x, 1)",
         "write(x, 2)",
         "then lost",
         "read(x)",
-        "returned 1",
+        "returned 1; it found the value written at 12:00:02.000",
         "12:00:04.0 to 12:01:05.0",
         "&lt;n1&gt; to n2",
     ]
