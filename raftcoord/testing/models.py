@@ -1,4 +1,4 @@
-"""Sequential models of registers, variables, locks, events and latches for the `linearizability` checker.
+"""Sequential models of variables, locks, events and latches for the `linearizability` checker.
 
 The queue model is in `queue_model`. The models follow the objects' documented behaviour. They must not use
 the state machine's code, or they would share its bugs.
@@ -23,6 +23,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.testing.linearizability import UNKNOWN
+from raftcoord.testing.linearizability.register import CompareAndSet as CompareAndSet
+from raftcoord.testing.linearizability.register import Read as Read
+from raftcoord.testing.linearizability.register import Register as Register
+from raftcoord.testing.linearizability.register import Write as Write
 
 Client: TypeAlias = int | str
 _Steps: TypeAlias = Mapping[type, Callable[[Any, Any, Any], Iterable[Hashable]]]
@@ -50,14 +54,6 @@ class GetVersioned:
 @dataclass(frozen=True, slots=True)
 class GetNow:
     """`get(timeout=0)` -> value or UNSET."""
-
-
-@dataclass(frozen=True, slots=True)
-class CompareAndSet:
-    """`compare_and_set(expected, value)` -> bool; `expected` may be UNSET."""
-
-    expected: Any
-    value: Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,55 +190,6 @@ _REGISTER_STEPS: Final[_Steps] = {
     Delete: _delete,
     Take: _take,
 }
-
-
-# Plain registers, for any store.
-
-
-@dataclass(frozen=True, slots=True)
-class Read:
-    """Read a register. The output is its value."""
-
-
-@dataclass(frozen=True, slots=True)
-class Write:
-    """Write a register. Any output other than UNKNOWN means success."""
-
-    value: Any
-
-
-@dataclass(frozen=True, slots=True)
-class _Value:
-    """The state of a `Register`. It is hashable even if the value is a list or dict."""
-
-    value: Any
-
-    def __hash__(self) -> int:
-        return hash(self.value) if isinstance(self.value, int | str | bytes) else 0
-
-    def __repr__(self) -> str:
-        return repr(self.value)
-
-
-class Register:
-    """The model of one value, which starts as `initial`. Inputs are `Read`, `Write` and `CompareAndSet`."""
-
-    def __init__(self, initial: Any = None) -> None:
-        self._initial = initial
-
-    def initial(self) -> Hashable:
-        return _Value(self._initial)
-
-    def step(self, state: Any, operation_input: Any, output: Any) -> Iterable[Hashable]:
-        match operation_input:
-            case Read():
-                return (state,) if output is UNKNOWN or output == state.value else ()
-            case Write(value):
-                return (_Value(value),)
-            case CompareAndSet(expected, value):
-                holds = state.value == expected
-                return (_Value(value) if holds else state,) if output in (UNKNOWN, holds) else ()
-        raise ValueError(f"Register cannot check {operation_input!r}: record Read(), Write or CompareAndSet")
 
 
 # Locks.

@@ -53,13 +53,14 @@ def test_history_without_completed_operation_does_not_pass(history: list[Operati
 def test_violation_by_first_operation_is_explained() -> None:
     lines = check(Register(), in_turn((Read(), 1))).explain().splitlines()
     assert lines[0].startswith("not linearizable: 0 of 1")
-    assert lines[-1] == "  - [0, 1] client 0: Read() -> 1"
+    assert lines[-2] == "  - [0, 1] client 0: Read() -> 1"
+    assert "not the initial value" in lines[-1]
 
 
 @pytest.mark.parametrize(("count", "last_line"), [(20, "Read() -> 2"), (21, "  ... 1 more")])
 def test_explanation_lists_linearized_and_first_blocked_operations(count: int, last_line: str) -> None:
     reads = [done(2, 3, Read(), 2, client) for client in range(count)]
-    lines = check(Register(), [done(0, 1, Write(1), None), *reads]).explain().splitlines()
+    lines = check(Register(1), [done(0, 1, Write(1), None), *reads]).explain().splitlines()
     assert lines[2] == "  1. [0, 1] client 0: Write(value=1) -> None"
     assert lines[-1].endswith(last_line)
 

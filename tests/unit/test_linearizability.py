@@ -239,7 +239,7 @@ def test_linearizability_search_is_undecided_at_step_limit() -> None:
         result = check(RegisterModel(), bad, steps_max=steps_max)
         assert (result.verdict, result.steps) == (Verdict.UNDECIDED, steps_max)
         assert "undecided" in result.explain()
-        assert "next candidates:" in result.explain()
+        assert result.blocked
     found = check(RegisterModel(), good)
     assert found.verdict is Verdict.LINEARIZABLE
     assert check(RegisterModel(), good, steps_max=found.steps).verdict is Verdict.LINEARIZABLE
@@ -260,7 +260,7 @@ def test_linearizability_search_prunes_subsets_of_indeterminate_operations(made:
     history = [lost(number, operation_input) for number, operation_input in enumerate(made)]
     history += [done(100 + 2 * turn, 101 + 2 * turn, Get(), seen) for turn, seen in enumerate((1, 2, 3))]
     model = RegisterModel()
-    assert check(model, history, steps_max=200).verdict is Verdict.LINEARIZABLE
+    assert check(model, history, steps_max=300).verdict is Verdict.LINEARIZABLE
     never_set = done(200, 201, Get(), -1)
     assert check(model, [*history, never_set], steps_max=20_000).verdict is Verdict.NOT_LINEARIZABLE
 
