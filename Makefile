@@ -19,10 +19,11 @@ RECORD_ARGS ?=
 JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 SWEEP_ARGS ?=
+PAUSES_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep dask-lifecycle dask-differential gateway-limits jepsen jepsen-live model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-macos test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate record-variants disk-sweep thread-pauses dask-lifecycle dask-differential gateway-limits jepsen jepsen-live model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -98,6 +99,9 @@ record-variants: $(VENV)/.installed ## Record or refresh the scenarios that catc
 
 disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
 	$(BIN)/python -m tests.disk_faults.disk_sweep $(SWEEP_ARGS)
+
+thread-pauses: $(VENV)/.installed ## Celery, Dramatiq and threads for 15 minutes, with random pauses (PAUSES_ARGS="--minutes 2")
+	$(BIN)/python -m tests.thread_pauses $(PAUSES_ARGS)
 
 dask-lifecycle: $(VENV)/.installed ## Compare with Dask's own objects through scaling, restarts and crashes (LIFECYCLE_ARGS="--seeds 3")
 	$(BIN)/python -m tests.dask.lifecycle $(LIFECYCLE_ARGS)

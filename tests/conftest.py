@@ -26,7 +26,16 @@ from tests.support.neutral_environment import neutralize_environment
 
 # Suites that start clusters of real processes. Each runs serially on one worker, so that few clusters are up
 # at a time. They are scheduled first, longest first; all other tests fill the remaining time file by file.
-WITH_PROCESSES: Final = ("integration", "manual", "hosts", "dask", "jepsen", "http_api", "conformance")
+WITH_PROCESSES: Final = (
+    "integration",
+    "manual",
+    "hosts",
+    "dask",
+    "jepsen",
+    "http_api",
+    "conformance",
+    "thread_pauses",
+)
 # `integration` alone would keep one worker busy after the others finish, so it is split in two at this file.
 SECOND_HALF: Final = "test_first_release.py"
 

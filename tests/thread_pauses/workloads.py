@@ -1,0 +1,167 @@
+"""Ordinary programs with exact results. Each runs in its own process, whose threads pause (`pauses.py`).
+
+A workload appends a line to the file `progress` for each step, and asserts its results. `__main__.py` starts
+it, and watches that file. Celery's worker imports `app` from this module.
+"""
+
+import collections
+import logging
+import os
+import random
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import celery
+import dramatiq
+
+import raftcoord
+import raftcoord.celery
+import raftcoord.dramatiq
+from tests.thread_pauses import pauses
+
+SEED, SIZE = int(os.environ["PAUSES_SEED"]), int(os.environ["PAUSES_SIZE"])
+ADDRESS, NAMESPACE = os.environ["PAUSES_ADDRESS"], Path.cwd().name
+URL = f"raftcoord://{ADDRESS}/{NAMESPACE}"
+THREADS = 16
+SESSION_TTL_S = 120
+
+if variant := os.environ.get("PAUSES_VARIANT"):
+    pauses.BROKEN_VARIANTS[variant]()
+pauses.install(SEED)
+
+
+def record(step, number):
+    with open("progress", "a") as file:
+        file.write(f"{step} {number}\n")
+
+
+def assert_each_once(step, count=SIZE):
+    lines = collections.Counter(Path("progress").read_text().splitlines())
+    wrong = {line: lines[line] for number in range(count) if lines[line := f"{step} {number}"] != 1}
+    assert not wrong, f"not exactly once: {wrong}"
+
+
+def in_threads(function, arguments):
+    with ThreadPoolExecutor(THREADS) as pool:
+        return list(pool.map(function, arguments))
+
+
+app = celery.Celery("shop", broker=URL, backend=URL)
+app.conf.update(task_acks_late=True, broker_transport_options={"session_ttl": SESSION_TTL_S})
+
+
+@app.task(name="work", bind=True)
+def work(task, number):
+    if number % 7 == 0 and not task.request.retries:
+        raise task.retry(countdown=0.01)
+    record("ran", number)
+    return number
+
+
+def celery_worker():
+    """Each countdown, and so each retry, changes the worker's prefetch limit from another thread."""
+    dice = random.Random(SEED)
+    countdowns = [dice.choice((None, 0.01, 0.01)) for _ in range(SIZE)]
+
+    def send(number):
+        result = work.apply_async((number,), countdown=countdowns[number])
+        record("sent", number)
+        return result
+
+    results = in_threads(send, range(SIZE))
+    pool = dice.choice(("prefork", "prefork", "threads"))
+    command = f"celery -A {__spec__.name} worker --concurrency 2 --pool {pool} --without-mingle"
+    worker = subprocess.Popen([sys.executable, "-m", *command.split()])
+    assert [result.get() for result in results] == list(range(SIZE))
+    worker.terminate()
+    assert worker.wait() == 0
+    assert_each_once("ran")
+    assert raftcoord.Queue("queues/celery", client=app.backend.client).unfinished() == 0
+
+
+def celery_results():
+    """Many threads wait for the results of one backend. Most results are stored first, and some later."""
+    results = [app.AsyncResult(f"task-{number}") for number in range(SIZE)]
+    in_threads(lambda result: app.backend.mark_as_done(result.id, result.id), results[: SIZE * 3 // 4])
+
+    def wait(result):
+        pauses.pause_often()
+        assert result.get() == result.id
+        record("got", result.id)
+
+    with ThreadPoolExecutor(1) as storing:
+        stored = storing.map(
+            lambda late: app.backend.mark_as_done(late.id, late.id), results[SIZE * 3 // 4 :]
+        )
+        in_threads(wait, results)
+        list(stored)
+
+
+def dramatiq_worker():
+    """Eight threads work on two queues, with delays and retries."""
+    broker, failed = raftcoord.dramatiq.Broker(URL, session_ttl=SESSION_TTL_S), set()
+
+    def run(number):
+        if number % 7 == 0 and number not in failed:
+            failed.add(number)
+            raise dramatiq.Retry(delay=10)
+        record("ran", number)
+
+    actors = [dramatiq.actor(run, actor_name=name, queue_name=name, broker=broker) for name in ("a", "b")]
+    worker = dramatiq.Worker(broker, worker_threads=8, worker_timeout=100)
+    worker.start()
+
+    def send(number):
+        actors[number % 2].send_with_options(args=(number,), delay=10 if number % 3 == 0 else None)
+        record("sent", number)
+
+    in_threads(send, range(SIZE))
+    for actor in actors:
+        broker.join(actor.queue_name)
+    worker.stop()
+    assert_each_once("ran")
+
+
+def blocking_client():
+    """Many threads share one client and its handles."""
+    with raftcoord.Client(ADDRESS, namespace=NAMESPACE, session_ttl=SESSION_TTL_S) as client:
+        jobs, lock = raftcoord.Queue("jobs"), raftcoord.Lock("lock")
+        guarded, added, piped = (raftcoord.Variable(name) for name in ("guarded", "added", "piped"))
+        slots, news, reader = raftcoord.Semaphore(3, "slots"), raftcoord.Pub("news"), raftcoord.Sub("news")
+        in_slots = []
+
+        def produce(number):
+            if number % 4 == 0:
+                with lock:
+                    guarded.set(guarded.get(default=0) + 1)
+            elif number % 4 == 1:
+                with slots:
+                    in_slots.append(number)
+                    added.add(1)
+                    assert len(in_slots) <= 3
+                    in_slots.remove(number)
+            with client.pipeline() as pipeline:
+                pipeline.put(jobs, number)
+                pipeline.add(piped, 1)
+            news.put(number)
+            record("sent", number)
+
+        def consume(options):
+            for claim in jobs.claims(timeout=0, **options):
+                with claim:
+                    record("ran", claim.value)
+
+        in_threads(produce, range(SIZE))
+        in_threads(consume, [{}, {"ack_with_next": True}, {"prefetch": 2}, {"prefetch": 8}] * (THREADS // 4))
+        jobs.join()
+        assert_each_once("ran")
+        assert sorted(in_threads(lambda _: reader.get(), range(SIZE))) == list(range(SIZE))
+        counts = len(range(0, SIZE, 4)), len(range(1, SIZE, 4)), SIZE
+        assert (guarded.get(), added.get(), piped.get()) == counts
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.WARNING)
+    globals()[sys.argv[1]]()
