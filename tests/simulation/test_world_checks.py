@@ -12,11 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftcoord import aio
+from raftcoord.client.net.standby import StandbyConnections
 from raftcoord.machine import Machine, SessionView
 from raftcoord.protocol.errors import NotHolder
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.server.api.control import Control
+from raftcoord.server.frontend import Frontend
 from raftcoord.server.leader.session_expiry import SessionEntry
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
@@ -250,6 +252,21 @@ def test_checker_detects_unhandled_client_exception(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(aio.Variable, "get_versioned", get)
     assert "KeyError('bug')" in _broken(scenario(**SLOW), "no unhandled exception")
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [(StandbyConnections, "_is_urgent"), (SessionEntry, "__init__"), (Frontend, "_keep_house")],
+)
+def test_checker_detects_exception_that_background_work_survives(
+    owner: type, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(*arguments: object) -> None:
+        monkeypatch.undo()
+        raise KeyError("bug")
+
+    monkeypatch.setattr(owner, method, fail_once)
+    assert "KeyError('bug')" in _broken(scenario(), "no unhandled exception")
 
 
 def test_simulation_exceeding_step_limit_reports_progress_violation(monkeypatch: pytest.MonkeyPatch) -> None:

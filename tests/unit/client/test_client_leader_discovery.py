@@ -508,3 +508,18 @@ def test_known_cluster_identity_is_not_overwritten_by_inherited_one() -> None:
     replicas.add(Learned((), "P"))
     replicas.add(Learned((), "Q"))
     assert replicas.learned == Learned((), "P")
+
+
+@unconnected()
+async def test_cluster_with_older_data_is_refused_and_both_causes_are_named(
+    peer: Peer, client: aio.Client
+) -> None:
+    peer.hello = lambda number, options: welcome(session=500, cluster="c")
+    await client.connect()
+    peer.hello = lambda number, options: (
+        refusal(Code.SESSION_LOST, "unknown") if options["session"] else welcome(session=7, cluster="c")
+    )
+    peer.connections[-1].transport.abort()
+    await asyncio.sleep(1)
+    with pytest.raises(NotConnected, match=r"older data .* restore .* stop its old .* rolled back.* recover"):
+        await aio.Variable("v", client).set(1, timeout=5)
