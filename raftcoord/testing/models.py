@@ -27,6 +27,7 @@ from raftcoord.testing.linearizability.register import CompareAndSet as CompareA
 from raftcoord.testing.linearizability.register import Read as Read
 from raftcoord.testing.linearizability.register import Register as Register
 from raftcoord.testing.linearizability.register import Write as Write
+from raftcoord.testing.linearizability.register import _Value as _Value  # named in pickles of 0.8.0
 
 Client: TypeAlias = int | str
 _Steps: TypeAlias = Mapping[type, Callable[[Any, Any, Any], Iterable[Hashable]]]

@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, NamedTuple, TypeAlias
 
-from raftcoord.testing.linearizability import UNKNOWN, Operation, Result, check
+from raftcoord.testing.linearizability import DEFAULT_STEPS, UNKNOWN, Operation, Result, check
 
 Loan: TypeAlias = int | str
 Values: TypeAlias = tuple[Any, ...]
@@ -310,7 +310,7 @@ class QueueModel:
         return (state,)
 
 
-def check_queue(history: Iterable[Operation], *, maxsize: int = 0, steps_max: int | None = None) -> Result:
+def check_queue(history: Iterable[Operation], *, maxsize: int = 0, steps_max: int = DEFAULT_STEPS) -> Result:
     """Check whether the history of one queue is linearizable, using all of this module's optimizations."""
     operations = resolve_unknown_puts(history)
     return check(QueueModel(operations, maxsize=maxsize), operations, steps_max=steps_max)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import tracemalloc
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -10,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from benchmarks.harness.histories import Counter, Workload
-from raftcoord.testing import UNKNOWN, CompareAndSet, Read, Register, Verdict, Write, check
+from raftcoord.testing import UNKNOWN, CompareAndSet, Read, Register, Verdict, Write, check, models
 from raftcoord.testing.linearizability import search
 from raftcoord.testing.models import Add
 from tests.support.history_helpers import done, in_turn, lost
@@ -69,7 +70,7 @@ def test_memory_grows_linearly_for_custom_model():
 
 
 def test_default_limit_grows_with_progress_and_explicit_limit_does_not(monkeypatch):
-    monkeypatch.setattr(search, "STEPS_MAX", 1000)
+    monkeypatch.setitem(check.__kwdefaults__, "steps_max", type(check.__kwdefaults__["steps_max"])(1000))
     easy = Workload(calls=2000, clients=5, writes="add").history()
     assert check(Counter(), easy).steps > 2000
     assert check(Counter(), easy)
@@ -109,6 +110,16 @@ def test_stale_read_is_explained_by_the_calls_that_contradict_each_other():
         "  - [6, 7] client 0: Read() -> 1",
         "stale read or lost write: 2 replaced 1 before the last of these reads was called",
     ]
+
+
+def test_result_can_be_copied_and_pickles_of_0_8_0_load():
+    result = check(Register(), STALE)
+    assert copy.deepcopy(result).explain() == result.explain()
+    old = object.__new__(type(result))
+    old.__setstate__([result.verdict, result.longest, result.states, result.blocked, 4, result.steps])
+    assert old == result
+    assert old.explain().endswith("none could:\n  - [6, 7] client 0: Read() -> 1")
+    assert models._Value is type(result.states[0])  # the name in those pickles
 
 
 def test_register_misses_an_overwritten_lost_write_and_counter_does_not():

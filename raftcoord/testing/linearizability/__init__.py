@@ -24,16 +24,16 @@ from raftcoord.testing.linearizability.history import TEXT_ADVICE, UNKNOWN, Hist
 from raftcoord.testing.linearizability.register import Register, Write, number_values
 from raftcoord.testing.linearizability.register_search import search_register
 from raftcoord.testing.linearizability.result import EXPLAINED_OPERATIONS_MAX, Finding, Result, Verdict
-from raftcoord.testing.linearizability.search import STEPS_MAX, Budget, ModelRules, Search
+from raftcoord.testing.linearizability.search import DEFAULT_STEPS, STEPS_MAX, Budget, ModelRules, Search
 from raftcoord.testing.linearizability.unique_writes import check_unique_writes
 
 __all__ = ["UNKNOWN", "Model", "Operation", "Result", "Unknown", "Verdict", "check", "partition"]
-__all__ += ["EXPLAINED_OPERATIONS_MAX", "STEPS_MAX"]
+__all__ += ["DEFAULT_STEPS", "EXPLAINED_OPERATIONS_MAX", "STEPS_MAX"]
 
 _Key = TypeVar("_Key", bound=Hashable)
 
 
-def check(model: Model, operations: Iterable[Operation], *, steps_max: int | None = None) -> Result:
+def check(model: Model, operations: Iterable[Operation], *, steps_max: int = DEFAULT_STEPS) -> Result:
     """Check whether a history is linearizable with respect to a model.
 
     It warns of two mistakes that can pass an impossible history: timestamps that are text, and a `step`
@@ -53,9 +53,7 @@ def check(model: Model, operations: Iterable[Operation], *, steps_max: int | Non
     if effects is None:
         finding = _search_model(model, history, budget)
     else:
-        finding = check_unique_writes(history, effects, steps_max) or search_register(
-            history, effects, budget
-        )
+        finding = check_unique_writes(history, effects, budget) or search_register(history, effects, budget)
     longest = tuple(history.operations[index] for index in finding.longest)
     return Result(
         verdict=finding.verdict,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcoord.testing.linearizability.history import Operation
 
@@ -23,7 +23,7 @@ class Verdict(Enum):
         return self is Verdict.LINEARIZABLE
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Result:
     """A verdict, with the evidence for it.
 
@@ -46,6 +46,10 @@ class Result:
     operations_count: int
     steps: int
     _diagnosis: tuple[str, ...] = field(default=(), compare=False)  # replaces the listing in `explain`
+
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        names = (one.name for one in fields(self))  # 0.8.0 pickled a list, without `_diagnosis`
+        vars(self).update(state if isinstance(state, dict) else zip(names, state, strict=False))
 
     def __bool__(self) -> bool:
         return self.verdict is Verdict.LINEARIZABLE and bool(self.longest)

@@ -35,18 +35,25 @@ ALTERNATIVES_MAX: Final = 64  # cached per frontier and state, to bound the cost
 Frontier: TypeAlias = tuple[int, ...]  # in return order
 
 
+class _GrowingLimit(int):
+    """A step limit that grows as the search advances. A plain `int` is a fixed limit."""
+
+
+DEFAULT_STEPS: Final = _GrowingLimit(STEPS_MAX)
+
+
 class Budget:
     """Counts the steps of one check against its limit."""
 
-    def __init__(self, steps_max: int | None) -> None:
+    def __init__(self, steps_max: int) -> None:
         self.steps = 0
-        self.steps_max = STEPS_MAX if steps_max is None else steps_max
-        self._grows = steps_max is None
+        self.steps_max = self._initial = steps_max
+        self.is_fixed = not isinstance(steps_max, _GrowingLimit)
 
     def reward(self, linearized_count: int) -> None:
         """Raise the default limit. It follows progress, so a long history that is stuck gives up early."""
-        if self._grows:
-            self.steps_max = max(self.steps_max, STEPS_MAX + STEPS_PER_OPERATION * linearized_count)
+        if not self.is_fixed:
+            self.steps_max = max(self.steps_max, self._initial + STEPS_PER_OPERATION * linearized_count)
 
 
 class Twins(NamedTuple):
