@@ -204,6 +204,7 @@ def test_step_that_returns_ok_and_state_causes_one_warning(model):
     [
         lambda ok, state: (True, False) if ok else (state,),
         lambda ok, state: [True, False],
+        lambda ok, state: [False, True],
         lambda ok, state: (0, 1),
     ],
 )

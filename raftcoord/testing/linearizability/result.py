@@ -23,7 +23,7 @@ class Verdict(Enum):
         return self is Verdict.LINEARIZABLE
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
     """A verdict, with the evidence for it.
 
@@ -46,10 +46,6 @@ class Result:
     operations_count: int
     steps: int
     _diagnosis: tuple[str, ...] = field(default=(), compare=False)  # replaces the listing in `explain`
-
-    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        names = (one.name for one in fields(self))  # 0.8.0 pickled a list, without `_diagnosis`
-        vars(self).update(state if isinstance(state, dict) else zip(names, state, strict=False))
 
     def __bool__(self) -> bool:
         return self.verdict is Verdict.LINEARIZABLE and bool(self.longest)
@@ -86,6 +82,16 @@ class Result:
             more_count = len(self.blocked) - EXPLAINED_OPERATIONS_MAX
             lines += [f"  ... {more_count} more"] if more_count > 0 else []
         return "\n".join(lines)
+
+
+def _restore(result: Result, values: list[Any]) -> None:
+    """Unpickle a result. 0.8.0 stored no `_diagnosis`."""
+    for one, value in zip(fields(result), (*values, ()), strict=False):
+        object.__setattr__(result, one.name, value)
+
+
+# Not a method, which `dataclass` would replace in early releases of Python 3.11.
+Result.__setstate__ = _restore  # type: ignore[attr-defined]
 
 
 class Finding(NamedTuple):
