@@ -23,7 +23,6 @@ class Deadline:
         what: the subject of the error message.
     """
 
-    may_wait = True  # while False, requests do not wait for their object
     _is_used = False
     _is_overdue = False
 
@@ -36,15 +35,13 @@ class Deadline:
         return f"<Deadline of {self._what} at={self._at}>"
 
     def left_s(self) -> float | None:
-        """Return the remaining seconds: None if there is no deadline, and 0 only if the call may not wait.
+        """Return the remaining seconds: None if there is no deadline, and 0 only if the timeout was 0.
 
         The first call never raises: a timeout before any request would look like a negative result.
 
         Raises:
             CallTimeout: the deadline has passed.
         """
-        if not self.may_wait:
-            return 0
         if self._at is None:
             return self.timeout_s
         left_s = self._at - self._now()

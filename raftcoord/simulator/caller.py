@@ -97,6 +97,7 @@ class Caller:
         self.objects = objects
         self.thread = thread
         self._work, self._waits = work, waits
+        self._timeout_started_at = 0.0
 
     async def run(self) -> None:
         """Execute the thread's remaining steps in order."""
@@ -138,6 +139,10 @@ class Caller:
         self._finish_record(record)
         return record
 
+    def start_timeout(self) -> None:
+        """Count the timeout of the current call from now."""
+        self._timeout_started_at = asyncio.get_running_loop().time()
+
     async def _record_outcome(self, step: Step, record: Record, work: Awaitable[Any]) -> None:
         now, leaps = asyncio.get_running_loop().time, self.host.clock.jumps
         started_at = now()
@@ -148,7 +153,7 @@ class Caller:
             record.outcome, record.was_not_ready = Outcome.FAILED, not isinstance(error, NotConnected)
             self._check_no_early_timeout(step, record, now() - started_at, error)
             if leaps == self.host.clock.jumps:
-                self._check_timeout(step, record, now() - started_at)
+                self._check_timeout(step, record, now() - max(started_at, self._timeout_started_at))
         except ClientClosed:
             record.outcome = Outcome.UNKNOWN
             if record.call_at > self.host.notes.get("closed", -1):

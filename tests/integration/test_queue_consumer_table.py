@@ -1,7 +1,7 @@
 """Every way to consume a queue, against every control. Each healthy job must run exactly once.
 
 A test applies one control to all consumers at once, each in its own namespace. `CONSUMER_SEED` chooses the
-batch sizes, the durations and the order of the jobs.
+batch sizes, the durations and the order of the jobs. `test_queue_mishap_table.py` checks what faults cost.
 """
 
 import contextlib
@@ -229,19 +229,23 @@ def deliveries_max(cell):
     assert cell.queue.dead_letters().qsize() == 1
 
 
-def poison(cell):
-    """One job ends its worker's session on every run, like a crash. That costs the others one delivery."""
-    cell.queue.configure(deliveries_max=3, dead_letter="dead")
+def poison(cell, limit=3):
+    """One job ends its worker's session on every run, like a crash. The others lose half their deliveries."""
+    cell.queue.configure(deliveries_max=limit, dead_letter="dead")
     cell.put_with_stuck_job()
-    for run in (1, 2, 3):
+    for run in range(1, limit + 1):
         cell.wait_for_stuck_run(run)
         assert eventually(lambda: cell.queue.claimed()[0].fence == cell.stuck_claim().fence)  # "a" is done
         others = [*cell.queue.items(), *(claim.item for claim in cell.queue.claimed()[1:])]
-        assert max(item.deliveries for item in others) <= 1
+        assert max(item.deliveries for item in others) <= limit // 2
         Admin(cell.client.address).end_session(cell.stuck_claim().session_id)
         time.sleep(1.1)  # an unstarted claim is trusted for a second
         cell.release(run)
     assert eventually(lambda: cell.queue.dead_letters().qsize() == 1)
+
+
+def poison_with_spare_deliveries(cell):
+    poison(cell, limit=4)
 
 
 def unused_ttl(cell):
@@ -268,7 +272,10 @@ def quota(cell):
     cell.release(1)
 
 
-@pytest.mark.parametrize("control", [time_limit, take_back, pause, deliveries_max, poison, unused_ttl, quota])
+@pytest.mark.parametrize(
+    "control",
+    [time_limit, take_back, pause, deliveries_max, poison, poison_with_spare_deliveries, unused_ttl, quota],
+)
 def test_healthy_jobs_run_once_with_every_consumer(cluster, tmp_path, control):
     def check(name):
         with Client(cluster.address, namespace=uuid.uuid4().hex, set_as_default=False) as client:

@@ -16,6 +16,7 @@ Checked invariants:
 from __future__ import annotations
 
 import asyncio
+import datetime
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Set
@@ -261,9 +262,24 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
         caller.objects.return_handle(claim)
 
 
+class _ObservedTimeout(datetime.timedelta):
+    """A timeout that records when a loop reads it, which is when the loop starts to wait for an item."""
+
+    on_start: Callable[[], object] | None = None  # called once
+
+    def total_seconds(self) -> float:
+        if self.on_start is not None:
+            self.on_start()
+            self.on_start = None
+        return super().total_seconds()
+
+
 async def _prefetch(caller: Caller, step: Step, value: str) -> None:
     """Process up to three items of a prefetching loop, of which one may fail, and abandon the loop."""
-    loop: Any = _handle(caller, step.name).claims(step_timeout_s(step), prefetch=2 * step.count)
+    timeout = _ObservedTimeout(milliseconds=step.timeout_ms or 0)
+    loop: Any = _handle(caller, step.name).claims(
+        None if step.timeout_ms is None else timeout, prefetch=2 * step.count
+    )
     claims: list[aio.Claim] = []
 
     async def take() -> str | None:
@@ -277,6 +293,8 @@ async def _prefetch(caller: Caller, step: Step, value: str) -> None:
         if not claims:
             break
         claim = claims.pop()
+        # The next call first settles earlier items. A plain loop does that in its block, outside the timeout.
+        timeout.on_start = caller.start_timeout
         await asyncio.sleep(step.hold_ms / 1000)
         if position == step.count:
             failure = claim.__aexit__(ValueError, ValueError(claim.value), None)

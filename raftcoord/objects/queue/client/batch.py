@@ -9,8 +9,10 @@ Invariants:
   2. An item that may have caused a failure keeps its delivery. Otherwise a poison item would never reach
      `deliveries_max`.
   3. A batch never ends a claim whose own block was entered: another thread or task may be inside that block.
-  4. On a queue with a delivery limit, a redelivered item is a *suspect*, unless its worker nacked it for a
-     fault of its own. A suspect shares no batch, so a poison item costs each other item at most one delivery.
+  4. On a queue with a delivery limit, an item that has used half of its deliveries (rounded down) is a
+     *suspect*, unless its worker nacked it for a fault of its own. A suspect shares no batch, so a poison
+     item costs each other item at most that half. With a limit of 4 or more, one crash makes no suspect.
+  5. Isolating a run of suspects takes a number of requests that is linear in its length, with any handles.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Final, Self, TypeVar
+from weakref import WeakKeyDictionary
 
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.releases import releases
@@ -31,8 +35,13 @@ from raftcoord.objects.queue.operations import CLAIMED_MAX, Claimed
 
 _C = TypeVar("_C")
 
-REQUEUED: Final = "requeued by the worker"  # the nack reason of a broker's worker that may be crashing
+# A nack has no field that says whose fault it was, so these texts do. The cluster stores them, and workers of
+# other releases read them: never reword them.
+REQUEUED: Final = "requeued by the worker"  # the `message` of a broker's worker that may be crashing
 _WHOLE_BATCH: Final = "The exception failed several items of a batch."  # ends their `details`
+_CANCELLED: Final = "CancelledError"  # ends the `error_type`, as when another task of a task group has failed
+
+ISOLATING_QUEUES_MAX: Final = 1000  # per client; beyond it, the oldest queue returns to full batches
 
 
 class ClaimBatch(list[_C]):
@@ -57,49 +66,80 @@ class ClaimBatch(list[_C]):
             await asyncio.wait(tasks)  # unlike `gather`, this leaves them running if the caller is cancelled
 
 
-def _is_suspect(fields: Claimed) -> bool:
-    """Whether a redelivered item may have crashed a worker, or have failed because of another item."""
-    if (failure := decode_failure(*fields[5:])) is None or failure.cause != "nack":
-        return True
-    is_cancelled = failure.error_type.endswith("CancelledError")  # as in a task group
-    return is_cancelled or failure.message == REQUEUED or failure.details.endswith(_WHOLE_BATCH)
+def _may_be_blameless(fields: Claimed) -> bool:
+    """Whether a redelivered item may have failed because of another item, as in a crash.
+
+    Isolating the items that failed on their own would spare no other item, and would split many batches.
+    """
+    failure = decode_failure(*fields[5:])
+    return (
+        failure is None
+        or failure.cause != "nack"
+        or failure.message == REQUEUED
+        or failure.details.endswith(_WHOLE_BATCH)
+        or failure.error_type.endswith(_CANCELLED)
+    )
+
+
+async def find_suspect(
+    granted: Sequence[Claimed],
+    states: Sequence[ClaimState],
+    sources: Sequence[Source],
+    backlog: Backlog,
+    deadline: Deadline,
+    own_limit: int | None,
+) -> int | None:
+    """Return the position of a batch's first suspect (invariant 4), or None.
+
+    Args:
+        own_limit: a broker's delivery limit. With `fail_dead_letters`, it is lower than the queue's.
+    """
+    limits: dict[int, int | None] = {}  # by position in `sources`
+    for position, fields in enumerate(granted):
+        if (used := fields[3] - 1) and _may_be_blameless(fields):
+            if (index := fields[0]) not in limits:
+                expected = own_limit or sources[index].options.deliveries_max
+                limits[index] = await deadline.bound(backlog.read_deliveries_max(states[position], expected))
+            if any(limit and used >= limit // 2 for limit in (limits[index], own_limit)):
+                return position
+    return None
 
 
 class Isolation:
-    """Separates one consumer's suspects from its other items (invariant 4).
+    """Splits the batches of one client, and remembers which queues have a run of suspects (invariant 5).
 
-    Attributes:
-        is_limited: whether the consumer has given all its queues a delivery limit.
-        count_max: how many items to claim next. Suspects come in runs, so this drops to 1 after a split. It
-            doubles with each batch that has no suspect.
-        suspect: the claim of the latest batch, if it is a suspect.
+    After a split, the client claims one item at a time from the suspect's queue. That count doubles with each
+    batch that has no suspect.
     """
 
-    def __init__(self, *, is_limited: bool = False) -> None:
-        self.is_limited, self.count_max = is_limited, CLAIMED_MAX
-        self.suspect: ClaimState | None = None
+    def __init__(self) -> None:
+        self._counts: dict[bytes, int] = {}  # by queue; only counts below `CLAIMED_MAX`
 
-    async def split(
-        self,
-        granted: list[Claimed],
-        states: list[ClaimState],
-        sources: Sequence[Source],
-        backlog: Backlog,
-        deadline: Deadline,
-    ) -> int:
-        """Keep the claims before the first suspect, or that suspect alone. Return how many are kept."""
-        limits: dict[bytes, float | None] = {self.suspect.hold.key: True} if self.suspect else {}
-        for position in [index for index, one in enumerate(granted) if one[3] > 1 and _is_suspect(one)]:
-            key, declared = states[position].hold.key, sources[granted[position][0]].options
-            if not (self.is_limited or key in limits):
-                limits[key] = await deadline.bound(backlog.read_deliveries_max(states[position], declared))
-            if self.is_limited or limits[key]:
-                break
-        else:
-            self.suspect, self.count_max = None, min(2 * self.count_max, CLAIMED_MAX)
-            return len(states)
-        self.suspect = None if position else states[0]
-        if tasks := requeue(states[position or 1 :], None, SESSION_BOUND_TIMEOUT_S):
-            self.count_max = 1
+    def count_max(self, sources: Sequence[Source]) -> int:
+        """Return how many items to claim from these queues at most."""
+        if not self._counts:
+            return CLAIMED_MAX
+        return min(self._counts.get(source.key, CLAIMED_MAX) for source in sources)
+
+    def note_batch_without_suspect(self, sources: Sequence[Source]) -> None:
+        for source in sources if self._counts else ():
+            if (count := 2 * self._counts.pop(source.key, CLAIMED_MAX)) < CLAIMED_MAX:
+                self._counts[source.key] = count
+
+    async def split(self, states: Sequence[ClaimState], position: int, deadline: Deadline) -> int:
+        """Keep the claims before the suspect at `position`, or else that suspect. Return their number."""
+        kept = position or 1
+        states[0].is_suspect = position == 0
+        if tasks := requeue(states[kept:], None, SESSION_BOUND_TIMEOUT_S):
+            self._counts[states[position].hold.key] = 1
+            for key in list(self._counts)[:-ISOLATING_QUEUES_MAX]:
+                self._counts.pop(key, None)
             await deadline.bound(asyncio.wait(tasks))  # an earlier crash would count the deliveries
-        return position or 1
+        return kept
+
+
+_isolation_by_client: Final[WeakKeyDictionary[AsyncClientBase, Isolation]] = WeakKeyDictionary()
+
+
+def isolation_of(client: AsyncClientBase) -> Isolation:
+    return _isolation_by_client.get(client) or _isolation_by_client.setdefault(client, Isolation())

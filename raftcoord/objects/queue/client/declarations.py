@@ -108,6 +108,10 @@ class DeclaredOptions:
             self._accept()
 
     @property
+    def deliveries_max(self) -> int | None:
+        return self._options.deliveries_max
+
+    @property
     def as_defaults(self) -> Declared | None:
         """The options as defaults, which never cause a conflict; None if there are none."""
         return None if self.encoded is None else as_defaults(self.encoded)

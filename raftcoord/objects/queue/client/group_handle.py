@@ -10,7 +10,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.client.batch import ClaimBatch, Isolation
+from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
@@ -64,7 +64,7 @@ class QueueGroup(Handle, Generic[T]):
                 raise ValueError(
                     f"{queue._what} uses a different client than the group; pass the same client= to both"
                 )
-        self._stop, self._isolation = StopSwitch(), Isolation()
+        self._stop = StopSwitch()
         self._sources = tuple(queue._sources[0] for queue in handles)
         if len({source.key for source in self._sources}) < len(handles):
             raise ValueError("a group cannot contain the same queue twice")
@@ -98,7 +98,7 @@ class QueueGroup(Handle, Generic[T]):
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> ClaimBatch[Claim[T]]:
         """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
-        return await claim_many(self, self._sources, count, timeout, on_lost, self._isolation)
+        return await claim_many(self, self._sources, count, timeout, on_lost)
 
     async def claims(
         self,

@@ -19,7 +19,7 @@ from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.client.batch import ClaimBatch, Isolation
+from raftcoord.objects.queue.client.batch import ClaimBatch
 from raftcoord.objects.queue.client.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
@@ -137,7 +137,7 @@ class Queue(TypedHandle[T]):
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         self._declared_options = DeclaredOptions(options, self._client, self._key)
-        self._stop, self._isolation = StopSwitch(), Isolation()
+        self._stop = StopSwitch()
         self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now, self._what),)
 
     def _options(self) -> dict[str, Any]:
@@ -404,7 +404,8 @@ class Queue(TypedHandle[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        With `deliveries_max`, an item is returned alone after a crash, and the next few batches are smaller.
+        Once crashes or failed batches have used half of an item's `deliveries_max`, rounded down, the item is
+        returned alone, and the next few batches are smaller.
 
         An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
         whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
@@ -419,7 +420,7 @@ class Queue(TypedHandle[T]):
             QueueClosed: the queue was closed while the call was waiting.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        return await claim_many(self, self._sources, count, timeout, on_lost, self._isolation)
+        return await claim_many(self, self._sources, count, timeout, on_lost)
 
     async def claims(
         self,
@@ -437,8 +438,8 @@ class Queue(TypedHandle[T]):
         after `stop_claims`. It also ends when the queue is closed, unless the client has no session then.
 
         Args:
-            timeout: end the loop if no item arrives for this long. None waits indefinitely; 0 takes only the
-                available items.
+            timeout: end the loop if no item arrives for this long after the last acknowledgement. None waits
+                indefinitely; 0 takes only the available items.
             on_lost: called without arguments if a claim is lost; it must not block.
             ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
                 trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it

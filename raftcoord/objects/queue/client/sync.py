@@ -447,7 +447,8 @@ class Queue(SyncQueue, Generic[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        With `deliveries_max`, an item is returned alone after a crash, and the next few batches are smaller.
+        Once crashes or failed batches have used half of an item's `deliveries_max`, rounded down, the item is
+        returned alone, and the next few batches are smaller.
 
         An item's `time_limit` starts when its claim is entered or its value is read. If no item starts for a
         whole limit, the unstarted items are requeued uncounted. Entering a lost claim raises `LockLost`.
@@ -480,8 +481,8 @@ class Queue(SyncQueue, Generic[T]):
         after `stop_claims`. It also ends when the queue is closed, unless the client has no session then.
 
         Args:
-            timeout: end the loop if no item arrives for this long. None waits indefinitely; 0 takes only the
-                available items.
+            timeout: end the loop if no item arrives for this long after the last acknowledgement. None waits
+                indefinitely; 0 takes only the available items.
             on_lost: called without arguments if a claim is lost; it has its own thread.
             ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
                 trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it

@@ -23,6 +23,7 @@ Invariants:
   2. Checking a claim that is still held writes nothing to the log.
   3. A transition is one statement without a call, so neither a thread switch nor an interrupt can split it.
      An unstarted claim is therefore either started or given back, and a worker's thread needs no lock.
+  4. Once the client is closing, no claim is started or entered: its acknowledgement could not be sent.
 """
 
 from __future__ import annotations
@@ -105,6 +106,7 @@ class ClaimState(Holdings):
     hold: Hold
 
     revocation: str | None = None  # why the claim ended before its session
+    is_suspect = False  # see `batch.py`
     is_watched = False
     _on_revoked: Callable[[], object] | None = None
     _reported_session = None
@@ -148,13 +150,17 @@ class ClaimState(Holdings):
         return self.phase in _UNSTARTED
 
     def start(self) -> bool:
-        """Record the start of the work. Return False if the claim has ended."""
+        """Record the start of the work. Return False if the claim has ended, or must not start."""
+        if self.client.closed:  # invariant 4
+            return False
         self.phase = _START[self.phase]
         self._backlog.pop(self, None)
         return self.is_held
 
     def enter(self) -> bool:
-        """Leave the claim to its own block. Return False if the claim has ended, or has no item yet."""
+        """Leave the claim to its own block. Return False if the claim is not held, or must not start."""
+        if self.phase is UNHELD or self.client.closed:  # invariant 4
+            return False
         self.phase = _ENTER[self.phase]
         return self.is_held
 
@@ -296,10 +302,15 @@ def call_on_loop(core: SessionAccess, function: Callable[[], object]) -> None:
             core.loop.call_soon_threadsafe(function, context=contextvars.Context())
 
 
-async def check(states: Sequence[ClaimState]) -> list[ListedClaim]:
+async def check(
+    states: Sequence[ClaimState], on_response: Callable[[], object] = lambda: None
+) -> list[ListedClaim]:
     """Ask the cluster about these claims, and return the listing of those that are held.
 
     Claims with consecutive fencing tokens share one read. Without a response, a claim stays as it is.
+
+    Args:
+        on_response: called whenever the check makes progress, since it can take several round trips.
     """
     runs: list[list[ClaimState]] = []
     following = None
@@ -308,10 +319,16 @@ async def check(states: Sequence[ClaimState]) -> list[ListedClaim]:
             runs.append([])
         runs[-1].append(state)
         following = state.hold.key, state.hold.fence + 1
-    return [claim for listed in await asyncio.gather(*map(_check_run, runs)) for claim in listed]
+    listings = await asyncio.gather(*(_check_run(run, on_response) for run in runs))
+    return [claim for listed in listings for claim in listed]
 
 
-async def _check_run(run: list[ClaimState]) -> list[ListedClaim]:
+async def _check_run(run: list[ClaimState], on_response: Callable[[], object]) -> list[ListedClaim]:
+    async def ask_why_missing(state: ClaimState) -> None:
+        with contextlib.suppress(RaftcoordError):
+            await state.extend(0)  # tells a revoked claim from a closed queue
+            on_response()
+
     held: list[ListedClaim] = []
     with contextlib.suppress(RaftcoordError):
         while run:
@@ -319,6 +336,7 @@ async def _check_run(run: list[ClaimState]) -> list[ListedClaim]:
             code, page = await first.core.request(
                 Claims(first.key, len(run), first.fence - 1), None, first.session
             )
+            on_response()
             if code:
                 break
             listed = {fields[0]: ListedClaim._make(fields) for fields in page[1]}
@@ -327,8 +345,8 @@ async def _check_run(run: list[ClaimState]) -> list[ListedClaim]:
                 if state.hold.fence in listed:
                     state.checked_at = sent_at
                     held.append(listed[state.hold.fence])
-                elif state.is_held:
-                    await state.extend(0)  # tells a revoked claim from a closed queue
+            missing = [state for state in run[:count] if state.hold.fence not in listed and state.is_held]
+            await asyncio.gather(*map(ask_why_missing, missing))
             run = run[count:]
     return held
 
