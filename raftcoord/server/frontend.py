@@ -382,9 +382,9 @@ class Frontend:
     async def stop(self) -> None:
         """Stop all services and close all connections, with a grace period for pending responses."""
         self.set_phase(Phase.STOPPING)
-        self._restart_timer.cancel()
         await self._control.cancel()
         self._demote()
+        self._restart_timer.cancel()
         await self._slow_disk_transfer.stop()
         await self._corruption_checker.stop()
         await self.state_hasher.stop()
@@ -401,6 +401,19 @@ class Frontend:
         except Exception as error:
             report_unexpected(error, "Frontend.serve")
             self._restart_timer.start()
+            self._apply_endings(events)
+
+    def _apply_endings(self, events: TurnEvents) -> None:
+        """Handle the events of a failed turn that cannot wait for the restart.
+
+        Otherwise a keep-alive could confirm a session whose lock has passed on, or a follower could queue the
+        expiry of a live session, and propose it in its next term.
+        """
+        if events.leadership_lost:
+            self._demote()
+        for applied, _ in events.applied:
+            for session_id in applied.ended:
+                self._end_session(session_id, applied.invalidated_principals)
 
     def _serve(self, events: TurnEvents) -> None:
         if events.failure is not None:
@@ -438,6 +451,7 @@ class Frontend:
     def _restart(self) -> None:
         """Recover from a turn whose events were dropped (invariant 4)."""
         self._engine.step_down()
+        self._demote()
         for connection in self.connections:
             connection.close()
 
@@ -582,7 +596,11 @@ class Frontend:
         """Stop the leader's services and redirect every session to the new leader."""
         was_serving, leader = self.is_serving, self._engine.leader_hint()
         for service in self._leader_services:
-            service.demote()
+            try:
+                service.demote()
+            except Exception as error:  # the other services must still stop
+                report_unexpected(error, "Frontend._demote")
+                self._restart_timer.start()
         closed = 0
         for connection in self.connections:
             if connection.state is ConnectionState.ATTACHING:

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.background_work import functions_in, last_name, production_functions, restarts
 
-CREATORS = {"create_task", "ensure_future", "run_coroutine_threadsafe", "Task"}
+CREATORS = {"create_task", "ensure_future", "run_coroutine_threadsafe"}
 # The functions that create tasks directly, and who gets the exception.
 AWAITED = {
     "cli/backup_copy.py:_for_each": "the caller, from a TaskGroup",
@@ -44,7 +44,14 @@ LOOPS = {
 
 def direct_tasks(functions):
     """Rule 1: return the functions that create a task themselves."""
-    return {each.name for each in functions if CREATORS & {last_name(call.func) for call in each.calls}}
+    return {
+        each.name
+        for each in functions
+        if any(
+            last_name(call.func) in CREATORS or ast.unparse(call.func) == "asyncio.Task"
+            for call in each.calls
+        )
+    }
 
 
 def dropped_futures(functions):
@@ -52,10 +59,10 @@ def dropped_futures(functions):
     return {
         each.name
         for each in functions
-        for node in ast.walk(each.node)
-        if isinstance(node, ast.Expr)
-        and node.value in each.calls
-        and ast.unparse(node.value.func) in ("submit", "bridge.start")
+        for call in each.calls
+        if last_name(call.func) in ("submit", "start")
+        and ast.unparse(call.func) in ("submit", "bridge.start")
+        and any(isinstance(node, ast.Expr) and node.value is call for node in ast.walk(each.node))
     }
 
 

@@ -10,6 +10,7 @@ from typing import Final
 import click
 
 from raftcoord.cli.exits import CommandError, Exit, interrupt, reject_on_windows
+from raftcoord.cli.library_warnings import stop_showing_library_warnings
 from raftcoord.cli.output import echo_best_effort
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, PORT_DEFAULT
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT
@@ -143,6 +144,7 @@ def serve(arguments: tuple[str, ...]) -> int:
     reject_on_windows("replicas run")
     from raftcoord.server.__main__ import main  # no other command needs the server
 
+    stop_showing_library_warnings()  # they would bypass the replica's log format and redaction
     try:
         return main(list(arguments))
     except SystemExit as end:  # raised by argparse for --help and for invalid flags

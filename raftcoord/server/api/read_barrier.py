@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
-from raftcoord.runtime.tasks import report_unexpected
 from raftcoord.server.net.backlog import Backlog
 from raftcoord.server.net.connection import Connection
 
@@ -106,7 +105,7 @@ class ReadBarrier:
             try:
                 function(connection, argument)
             except Exception as error:
-                _fail(connection, error)
+                connection.fail(error, "ReadBarrier")
             ended_at = now()
             connection.busy_s += ended_at - started_at
             started_at = ended_at
@@ -119,7 +118,7 @@ class ReadBarrier:
         try:
             function(connection, argument)
         except Exception as error:
-            _fail(connection, error)
+            connection.fail(error, "ReadBarrier")
 
     def abort(self, items: list[Work], fallback: Callable[[Connection, Any], None]) -> None:
         """Call `fallback` instead of each item's function, because its barrier failed."""
@@ -141,8 +140,3 @@ class ReadBarrier:
         self._pending_by_token.clear()
         self._backlog.clear()
         self.queued = []
-
-
-def _fail(connection: Connection, error: Exception) -> None:
-    report_unexpected(error, "ReadBarrier")
-    connection.close()  # so that the client retries, instead of waiting for a response

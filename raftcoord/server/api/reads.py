@@ -308,13 +308,16 @@ class Subscribers:
         """Respond to the last of these long polls, or index it again. Return whether any are left."""
         wait = woken.pop()
         if wait in self._waits:  # otherwise it has timed out, or its connection has closed
-            result = self._shared_result(wait.operation)
-            if result is None or result is BEHIND:
-                self._index(wait)
-            else:
-                self._remove(wait)
-                result = _CONGESTED if connection.is_congested else result
-                self._respond(connection, wait.request_id, wait.operation, result)
+            try:
+                result = self._shared_result(wait.operation)
+                if result is None or result is BEHIND:
+                    self._index(wait)
+                else:
+                    self._remove(wait)
+                    result = _CONGESTED if connection.is_congested else result
+                    self._respond(connection, wait.request_id, wait.operation, result)
+            except Exception as error:
+                connection.fail(error, "Subscribers")
         return bool(woken)
 
     def _shared_result(self, operation: Any) -> Result | None:

@@ -50,6 +50,7 @@ from raftcoord.protocol.frames import (
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import UPLOAD_ACKS_SINCE
 from raftcoord.runtime import Clock
+from raftcoord.runtime.tasks import report_unexpected
 from raftcoord.runtime.tls import channel_binding
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.metrics import Metrics
@@ -380,6 +381,11 @@ class Connection(asyncio.Protocol):
         except Exception:
             self.close()  # as asyncio does when `data_received` raises
             raise
+
+    def fail(self, error: Exception, work: str) -> None:
+        """Report an exception in this client's work, and close the connection so that it retries."""
+        report_unexpected(error, work)
+        self.close()
 
     def _reject_input(self, error: FrameError | ProtocolViolation) -> None:
         self.reject(error.reason if isinstance(error, ProtocolViolation) else "frame", str(error))

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from raftcoord.cli.app import run
 from raftcoord.cli.library_warnings import SHOWN, show_library_warnings, stop_showing_library_warnings
 from raftcoord.client.logs import get_logger
 from tests.support.background_work import PACKAGE
@@ -61,3 +62,13 @@ def test_short_outage_and_other_warnings_are_not_shown(logger, capsys):
 def test_logged_exception_is_shown(logger, capsys):
     logger.log(logging.ERROR, "loop_thread_failed", exc_info=KeyError("bug"))
     assert capsys.readouterr().err.startswith("error: loop_thread_failed\nKeyError")
+
+
+def test_serve_leaves_logging_to_the_replica(monkeypatch, capsys):
+    def main(arguments):
+        logging.getLogger("raftcoord.server").error("unexpected_error", exc_info=KeyError("user data"))
+        return 0
+
+    monkeypatch.setattr("raftcoord.server.__main__.main", main)
+    assert run(["serve"]) == 0
+    assert "user data" not in capsys.readouterr().err

@@ -112,6 +112,16 @@ async def test_schedule_that_always_fails_is_counted_once_and_delays_no_other(se
     assert "schedule_unreadable name='bad' error=unexpected KeyError" in caplog.text
 
 
+async def test_session_that_ends_in_a_failed_turn_is_not_confirmed_again(server, monkeypatch):
+    handle_errors(server)
+    client = await RawClient.with_session(server)
+    monkeypatch.setattr(Frontend, "_send_responses", lambda *_: fail(monkeypatch.undo()))
+    server.frontend.session_expirer._propose([client.session])
+    await let_pass(0.05)
+    assert (counted(server), server.frontend.is_serving) == (1, True)
+    assert not server.frontend.session_expirer.find_live(client.session)
+
+
 async def test_leader_that_drops_a_turn_steps_down(servers, monkeypatch):
     leader = leader_of(servers)
     handle_errors(leader)
