@@ -17,7 +17,7 @@ class Counter:
     def initial(self) -> int:
         return 0
 
-    def step(self, state: int, operation_input: Any, output: Any) -> list[int]:
+    def step(self, state: float, operation_input: Any, output: Any) -> list[float]:
         total = state + operation_input.n if isinstance(operation_input, Add) else state
         return [total] if output in (UNKNOWN, total) else []
 
@@ -77,7 +77,7 @@ def _next_call(rng: random.Random, client: int, free_at: float) -> tuple[float, 
     return rng.uniform(call_at, return_at), client, call_at, return_at
 
 
-def _apply(call: Any, value: int) -> tuple[int, Any]:
+def _apply(call: Any, value: Any) -> tuple[Any, Any]:
     """Return the next value and the output."""
     if isinstance(call, CompareAndSet):
         return (call.value, True) if call.expected == value else (value, False)
