@@ -8,6 +8,7 @@ passes the replica addresses to the workers, and can redirect Dask's own classes
 configuration, with this module as a preload.
 """
 
+from raftcoord.dask import internals
 from raftcoord.dask.event import Event
 from raftcoord.dask.leases import Lock, MultiLock, NotAcquired, Semaphore
 from raftcoord.dask.plugin import RaftcoordPlugin
@@ -28,3 +29,5 @@ __all__ = [
     "Sub",
     "Variable",
 ]
+
+internals.check()

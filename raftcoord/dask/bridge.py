@@ -14,17 +14,20 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
+from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
 from distributed import Client, get_client, get_worker
+from distributed.comm import CommClosedError
+from distributed.core import PooledRPCCall
 
 from raftcoord.client.call_owner import current_owner, on_behalf_of, on_behalf_of_this_thread, owned_by_caller
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.session.pending_grants import GrantCheck, Receipt, accepted_by, set_receipt
-from raftcoord.protocol.errors import SessionLost
+from raftcoord.protocol.errors import ClientClosed, SessionLost
 from raftcoord.sync.loop_thread import call as call
-from raftcoord.sync.loop_thread import loop_thread, submit
+from raftcoord.sync.loop_thread import loop_thread, submit, submit_background
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -49,6 +52,21 @@ def known_client() -> Client | None:
 def is_open(client: Client | None) -> bool:
     """Return whether `client` is a Dask client that is open and has not lost its scheduler."""
     return client is not None and client.status != "closed"
+
+
+def application_client(preferred: Client | None) -> Client | None:
+    """Return `preferred` if it is open, or else the current Dask client. In a worker, return None."""
+    if current_worker() is not None:
+        return None
+    client = preferred if is_open(preferred) else known_client() or preferred
+    # A thread that a task has started finds the worker's client, which the task may outlive.
+    return None if client is None or isinstance(client._start_arg, PooledRPCCall) else client
+
+
+def closed_error() -> Exception:
+    """Return the error that Dask raises from a wait whose client has ended."""
+    error: Exception = CommClosedError("the Dask client has closed, or has given up on its scheduler")
+    return error
 
 
 def is_asynchronous(client: Client | None) -> bool:
@@ -77,6 +95,12 @@ def start(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
         return submit(coroutine)
 
 
+def start_unawaited(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
+    """Like `start`, for work whose result may never be read: an unexpected exception is logged."""
+    with on_behalf_of(current_owner()):
+        return submit_background(coroutine, expected=ClientClosed)
+
+
 @owned_by_caller
 async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the loop thread and await its result."""
@@ -85,8 +109,34 @@ async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 def call_on_dask_loop(client: Client, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
     """Like `client.sync`, but the calling thread owns the raftcoord calls, so that its locks fence them."""
-    with on_behalf_of_this_thread():
-        return client.sync(function, *arguments)
+    try:
+        with on_behalf_of_this_thread():
+            return client.sync(function, *arguments)
+    except UnboundLocalError:  # how Dask's `sync` fails if its task is cancelled
+        if is_open(client):
+            raise
+        raise closed_error() from None  # the client has stopped its event loop
+
+
+async def call_dask(client: Client, operation: str, **request: Any) -> None:
+    """Send a request to the Dask scheduler from another event loop. Raise OSError if that fails."""
+    scheduler, loop = client.scheduler, client.loop
+    if scheduler is None or loop is None or not loop.asyncio_loop.is_running():
+        raise closed_error()
+
+    async def send() -> None:
+        try:
+            await getattr(scheduler, operation)(**request)
+        except (RuntimeError, asyncio.CancelledError):  # the client has closed its connections or its loop
+            raise closed_error() from None
+
+    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(send(), loop.asyncio_loop))
+
+
+async def register_through(handler: Any, plugin: Any, name: str, *, idempotent: bool) -> Any:
+    """Let Dask serialize a worker plugin and raise the workers' errors as usual, but call `handler`."""
+    proxy = SimpleNamespace(scheduler=SimpleNamespace(register_worker_plugin=handler))
+    return await Client._register_worker_plugin(proxy, plugin, name, idempotent)
 
 
 async def call_granting(

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 from raftcoord import aio
 from raftcoord.client.timeouts import Timeout
+from raftcoord.dask.client_end import until_closed
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import seconds
 from raftcoord.protocol.errors import NotConnected
@@ -39,7 +40,8 @@ class Event(DaskHandle[aio.Event]):
             TimeoutError: the timeout is None or 0, and no replica responded within `raftcoord.timeout`.
         """
         timeout_s = seconds(timeout)
-        return self._run(_is_set_in_time(self._object.wait(timeout_s), timeout_s))
+        wait = _is_set_in_time(self._object.wait(timeout_s), timeout_s)
+        return self._run(until_closed(self._ending_client(), timeout_s, wait, is_test=True))
 
     def set(self) -> Any:
         """Set the event, waking all waiters.

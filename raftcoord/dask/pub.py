@@ -14,6 +14,7 @@ from raftcoord.client.addresses import Addresses
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge
+from raftcoord.dask.client_end import until_closed
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import decode, encode, seconds
 from raftcoord.dask.outbox import Outbox, StoredPub, outboxes
@@ -190,7 +191,7 @@ class Sub(DaskHandle[StoredSub]):
         sub = self._object
         outbox = outboxes.for_topic(StoredPub(self._store_name, sub.client))
         if self._asynchronous:
-            outbox.hold_until_subscribed(bridge.start(sub.subscribe()))
+            outbox.hold_until_subscribed(bridge.start_unawaited(sub.subscribe()))
             self._outbox = outbox  # keeps the outbox alive while it waits for the subscription
         else:
             bridge.call(_subscribe_after(outbox.drain(), sub))
@@ -226,7 +227,7 @@ class Sub(DaskHandle[StoredSub]):
                 return sub.take()
             except IndexError:
                 deadline = deadline or Deadline(timeout_s, sub.client.clock.now, repr(self))
-                bridge.call(sub.fill(deadline.left_s()))
+                bridge.call(until_closed(self._ending_client(), timeout_s, sub.fill(deadline.left_s())))
 
     async def _get_async(self, timeout_s: float | None) -> Any:
         sub = self._object
@@ -235,7 +236,8 @@ class Sub(DaskHandle[StoredSub]):
             try:
                 return sub.take()
             except IndexError:
-                await bridge.call_async(sub.fill(deadline.left_s()))
+                fill = sub.fill(deadline.left_s())
+                await bridge.call_async(until_closed(self._ending_client(), timeout_s, fill))
 
     next = __next__ = get
 

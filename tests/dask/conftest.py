@@ -14,7 +14,9 @@ from distributed import LocalCluster as DaskCluster
 from raftcoord.dask import RaftcoordPlugin, redirection
 from raftcoord.dask.scopes import scopes
 from raftcoord.local.local_cluster import LocalCluster
+from raftcoord.sync.client import clients_in_use, registry
 from tests.dask.dask_world import collect_warnings, start_dask
+from tests.support.waiting import eventually
 
 SESSION_TTL = "5s"
 
@@ -46,9 +48,14 @@ def _forget_suggested_namespace() -> Iterator[None]:
 @pytest.fixture(autouse=True, scope="module")
 def _collect_handles() -> Iterator[None]:
     """A handle in a reference cycle keeps a client with an outdated TTL open, until it is collected."""
+
+    def are_outdated_clients_closed() -> bool:
+        gc.collect()
+        redirection.update()
+        return set(clients_in_use()) <= {each.aio for each in registry._shared.values()}
+
     yield
-    gc.collect()
-    redirection.update()
+    eventually(are_outdated_clients_closed)  # a collected queue handle first gives back its share
 
 
 @pytest.fixture

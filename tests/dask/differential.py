@@ -2,6 +2,7 @@
 
 Dask is the oracle. A difference passes only if it matches a row of `ACCEPTED`, whose labels are those of the
 manual's table. After such a difference the two states may disagree, so the rest of that program is skipped.
+The command also runs `differential_runs.py`, with as many programs.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ import numpy as np
 
 import raftcoord
 from raftcoord.dask import RaftcoordPlugin
+from tests.dask import differential_runs
 from tests.dask.dask_world import dask_client
 
 PATIENCE_S = 60
@@ -427,6 +429,9 @@ def main():
     seeds = range(options.first_seed, options.first_seed + options.programs)
     with raftcoord.LocalCluster(1) as store:
         report = compare([*map(generate, seeds), *fixed_programs()], store)
+        calls, faults = differential_runs.compare_runs([*map(differential_runs.generate, seeds)], store)
+    report.calls += calls
+    report.faults += faults
     print(*report.faults, *(f"accepted {n} times: {label}" for label, n in report.accepted.items()), sep="\n")
     print(f"{report.calls} calls compared, {len(report.faults)} faults")
     return int(bool(report.faults))

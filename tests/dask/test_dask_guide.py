@@ -60,3 +60,13 @@ def test_first_example_counts_each_task_once(raftcoord_cluster, name, tmp_path):
         assert total_of(example, client, {BEFORE_READ, BEFORE_WRITE, BEFORE_RELEASE}, tmp_path / "a") == 285
         not_idempotent = example.replace("not in counted", "not in []")
         assert total_of(not_idempotent, client, {BEFORE_RELEASE}, tmp_path / "b") > 285
+
+
+def test_readme_example_counts_every_page(client, name):
+    readme = (GUIDE.parents[2] / "README.md").read_text("utf-8")
+    example = re.search(r"```python\n(from raftcoord.dask .*?)```", readme, re.DOTALL)[1]
+    names = {}
+    exec(example.replace('("', f'("{name} '), names)
+    names["Variable"](f"{name} total").set(0)
+    client.gather(client.map(names["count"], range(8)))
+    assert names["Variable"](f"{name} total").get() == names["Queue"](f"{name} done").qsize() == 8

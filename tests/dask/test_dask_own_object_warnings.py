@@ -16,6 +16,7 @@ def test_repeated_use_of_dasks_own_object_warns_once(raftcoord_cluster):
         Client(cluster) as client,
     ):
         warned, busy, last = collect_warnings(client), Variable("busy"), Variable("last")
+        assert busy.client is last.client is client  # binds them to the scheduler
         client.register_plugin(RaftcoordPlugin(raftcoord_cluster, redirect=True))
         for variable in (busy, busy, busy, last):
             variable.set(1)

@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import dask.config
+import distributed
 import numpy as np
 import pytest
 from distributed import Client, Lock, MultiLock, Queue, Variable, get_client, get_worker, worker_client
@@ -86,7 +87,7 @@ def test_warning_does_not_disturb_connecting_client(redirect):
         handle_stream = scheduler.handle_stream
 
         def warn_before_first_batch(comm, extra):
-            keeper._on_use("Variable", "own")
+            keeper._own_objects._report("Variable", "own")
             return handle_stream(comm=comm, extra=extra)
 
         scheduler.handle_stream = warn_before_first_batch
@@ -221,7 +222,7 @@ def test_handle_that_opens_during_removal_keeps_its_items(redirect, monkeypatch)
         producing = pool.submit(lambda: Queue("x").put("new"))
         client = raftcoord.Client(first._object.client.address, set_as_default=False)
         with contextlib.closing(client):
-            lock = raftcoord.RWLock(first._count._objects(first._object)[1].name, client)
+            lock = raftcoord.RWLock(first._share.count._lock.name, client)
             assert eventually(lambda: producing.done() or lock.status().waiting)
         resume.set()
         closing.result(), producing.result()
@@ -397,3 +398,32 @@ def test_number_in_yaml_and_unknown_key_warn(refused_address, monkeypatch, caplo
     assert "dask_namespace_is_number" in number
     with dask.config.set({"raftcoord.namespace": 1.10}), pytest.raises(TypeError, match="put it in quotes"):
         RaftcoordPlugin(refused_address)
+
+
+@pytest.mark.parametrize("is_redirected", [False, True])
+def test_futures_and_arrays_leave_nothing_on_scheduler(raftcoord_cluster, is_redirected):
+    def state():
+        return len(scheduler.get_events()), len(scheduler.clients), len(scheduler.tasks), len(holders(client))
+
+    module = distributed if is_redirected else ours
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, redirect=is_redirected)) as client:
+        scheduler, queue, variable = client.cluster.scheduler, module.Queue(), module.Variable()
+        client.submit(int).result()
+        assert eventually(lambda: not scheduler.tasks)
+        before = state()
+        for number in range(10):
+            value = np.arange(2) if is_redirected and number % 2 else client.submit(abs, number)
+            queue.put(value), queue.get(), variable.set(value), variable.get()
+        variable.delete()
+        del value
+        assert eventually(lambda: state() == before), (state(), before)
+
+
+def test_cyclic_value_fails_immediately(redirect):
+    root = {"children": []}
+    root["children"] += [{"parent": root}, {"parent": root}]
+    with redirect():
+        with pytest.raises(ValueError, match="contains itself"):
+            ours.Variable("x").set(root)
+        with pytest.raises((RecursionError, TypeError, ValueError)):
+            Variable("x").set(root)

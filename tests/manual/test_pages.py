@@ -134,14 +134,6 @@ def test_docs_pages_do_not_elide_command_output_lines() -> None:
     assert [(page.name, found) for page in pages for found in hiding.findall(page.read_text("utf-8"))] == []
 
 
-def test_readme_shows_the_tested_dask_configuration() -> None:
-    readme, guide = (
-        [block.text for block in blocks_of(TEXTS[page]) if block.kind == "yaml"]
-        for page in ("README.md", "docs/integrations/dask.md")
-    )
-    assert readme == guide != []
-
-
 def test_docs_output_pattern_allows_only_marked_variation() -> None:
     assert pattern_of("a … c\n…\nend\n").fullmatch("a b c\n1\n2\nend\n")
     assert not pattern_of("fence 7").fullmatch("fence 8")

@@ -85,7 +85,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     ),
     "admin": frozenset({"backup", "client", "protocol", "runtime"}),
     "local": frozenset({"admin", "client", "protocol", "runtime"}),
-    "dask": frozenset({"client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
+    "dask": frozenset({"brokers", "client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
     "brokers": frozenset({"client", "sync", HANDLE, OPERATIONS, "protocol", TOP}),
     "celery": frozenset({"brokers", "client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
     "dramatiq": frozenset({"brokers", "client", "protocol", TOP}),

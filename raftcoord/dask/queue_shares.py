@@ -1,0 +1,228 @@
+"""Decides when a redirected queue handle gives back its share of the count (`queue_count.py`).
+
+In Dask, a handle that is never closed counts until its scheduler ends. Here such a share is *retired*: handed
+to the scheduler's `Ledger`, which gives it back at a clean shutdown. That costs no raftcoord request before.
+
+Invariants:
+  1. A share is given back at most once. A lost message or a crash leaves it counted, which keeps the items.
+  2. A share is retired only when its handle is closed or no longer exists.
+  3. A pickled handle's share also stands for its copies in tasks, so its `close` only retires the share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import weakref
+from typing import Any, Final, NamedTuple
+
+from raftcoord.client import green
+from raftcoord.client.addresses import Addresses
+from raftcoord.client.logs import get_logger
+from raftcoord.client.states import ClientState
+from raftcoord.dask import bridge
+from raftcoord.dask.names import Record
+from raftcoord.dask.queue import StoredQueue
+from raftcoord.dask.queue_count import QueueCount, Retired
+from raftcoord.dask.scopes import Scope, default_namespace
+from raftcoord.dask.settings import warn_once
+from raftcoord.protocol.errors import RaftcoordError, Rejected, StoreFull
+from raftcoord.protocol.values import pack_value
+from raftcoord.sync.exits import call_at_exit
+
+logger = get_logger(__name__)
+
+TOPIC: Final = "raftcoord-queues"  # of Dask's events. A scheduler without a ledger ignores them
+RETIRE_TIMEOUT_S: Final = 3.0
+QUEUES_MAX: Final = 10_000  # per ledger; the shares of further queues stay counted
+
+
+class Retirement(NamedTuple):
+    """A message to a ledger. `name` is the packed name of the queue, with its namespace."""
+
+    addresses: Addresses
+    name: bytes
+    shares: int
+    closed_at: float | None
+    is_reset: bool
+    is_left_open: bool
+
+
+class Ledger:
+    """A scheduler's retired shares. Thread-safe, and usable from a finalizer."""
+
+    def __init__(self, scheduler_id: str) -> None:
+        self._lock = green.native_rlock()
+        self._queues: dict[tuple[Addresses, bytes], Retired] | None = {}
+        _local_ledgers[scheduler_id] = self
+
+    def add(self, message: Retirement) -> bool:
+        """Record a message. Return False if the scheduler has already shut down."""
+        key = tuple(message.addresses), message.name
+        with self._lock:
+            if (queues := self._queues) is None:
+                return False
+            if key in queues or len(queues) < QUEUES_MAX:
+                retired = queues.setdefault(key, Retired())
+                retired.shares += message.shares
+                retired.closed_at = message.closed_at or retired.closed_at
+                retired.is_left_open = message.is_left_open or (retired.is_left_open and not message.is_reset)
+                return True
+        warn_once("dask_queue_kept", f"the shutdown removes only closed queues among the first {QUEUES_MAX}")
+        return True
+
+    def finish(self) -> dict[tuple[Addresses, bytes], Retired]:
+        """Return the shares by addresses and packed name, and accept no more."""
+        with self._lock:
+            queues, self._queues = self._queues, None
+        return queues or {}
+
+
+_local_ledgers: Final[weakref.WeakValueDictionary[str, Ledger]] = weakref.WeakValueDictionary()
+_unretired: Final[set[Share]] = set()
+
+
+class Share:
+    """One handle's share. It does not keep the handle alive. Its coroutines run on the loop thread."""
+
+    def __init__(self, handle: object, queue: StoredQueue, namespace: str | None) -> None:
+        self.count = QueueCount(queue, namespace)
+        self._namespace = namespace
+        self._pid = os.getpid()
+        self._scope: Scope | None = None  # None if no scheduler takes the share
+        self._ledger: Ledger | None = None
+        self._client: Any = None
+        self._worker: Any = None
+        self._handle = weakref.ref(handle, functools.partial(_on_handle_end, weakref.ref(self)))
+
+    def belong_to(self, scope: Scope | None, client: Any) -> None:
+        """Choose the scheduler that takes the share: that of `client`, or else of the caller's worker."""
+        if scope is not None and self._namespace != default_namespace(scope.scheduler_id):
+            self._scope, self._ledger = scope, _local_ledgers.get(scope.scheduler_id)
+            self._client, self._worker = client, bridge.current_worker()
+
+    async def open(self, queue: StoredQueue) -> None:
+        """Count the handle, and give the queue its `maxsize`."""
+        queue.opening = asyncio.current_task()
+        self.count = QueueCount(queue, self._namespace)
+        try:
+            if await self.count.add():
+                _unretired.add(self)
+                _retire_at_exit()
+                if self._handle() is None:
+                    self._drop()
+            await queue.declare_maxsize()
+        except Rejected as error:  # consumers must be able to drain a full store
+            logger.warning("dask_queue_handle_not_registered queue=%r error=%r", queue.name, error)
+
+    async def close(self, queue: StoredQueue, *, has_copies: bool, is_reset: bool) -> list[Record]:
+        """Give back or retire the share. Return the records of the queue if this has removed it."""
+        queue._removing = asyncio.current_task()
+        await queue.wait_until_open(None)
+        count = self.count = QueueCount(queue, self._namespace)
+        if not self._take():
+            if is_reset:
+                await count.warn_if_kept()
+            return []
+        if has_copies:
+            total = None
+            with contextlib.suppress(RaftcoordError):  # the queue then counts as left open
+                total = await count.read(RETIRE_TIMEOUT_S) if self._scope else None
+            await self._retire(1, total)
+            return []
+        try:
+            total, records = await count.release(is_reset=is_reset)
+        except StoreFull:  # it also rejects the counts of consumers that have come to drain the queue
+            logger.warning(
+                "dask_queue_kept queue=%r text=%r",
+                queue.name,
+                "the store is full, so the queue and its items stay: raftcoord.dask.Queue.close deletes them",
+            )
+            return []
+        if total and self._client is not None:
+            await self._retire(0, total, is_reset=is_reset)
+            if is_reset:
+                await count.warn_if_kept()
+        return records
+
+    def _take(self) -> bool:
+        """Return whether the caller is the one to give back the share (invariant 1)."""
+        try:
+            _unretired.remove(self)
+        except KeyError:
+            return False
+        return self._pid == os.getpid()  # a forked child has only a copy of the handle
+
+    def _drop(self) -> None:
+        """Retire the share of a handle that has ended without a `close`. May run in a finalizer."""
+        if self._take() and not self._send(message := self._message(1, is_left_open=True)):
+            bridge.start_unawaited(self._send_slowly(message))
+
+    async def drop(self) -> None:
+        """Like `_drop`, but wait until the share has arrived."""
+        if self._take() and not self._send(message := self._message(1, is_left_open=True)):
+            await self._send_slowly(message)
+
+    async def _retire(self, shares: int, closed_at: float | None, *, is_reset: bool = False) -> None:
+        if not self._send(message := self._message(shares, closed_at, is_reset=is_reset)):
+            await self._send_slowly(message)
+
+    def _message(
+        self,
+        shares: int,
+        closed_at: float | None = None,
+        *,
+        is_reset: bool = False,
+        is_left_open: bool = False,
+    ) -> Retirement:
+        addresses, name = self._scope.addresses if self._scope else (), pack_value(self.count.queue.name)
+        return Retirement(
+            addresses, name, shares, closed_at, is_reset, is_left_open and self._client is not None
+        )
+
+    def _send(self, message: Retirement) -> bool:
+        """Deliver a message without waiting. Return False if that takes `_send_slowly`."""
+        if self._ledger is not None:
+            return self._ledger.add(message)
+        if self._worker is not None:
+            with contextlib.suppress(RuntimeError):  # its event loop has ended
+                self._worker.loop.add_callback(self._worker.log_event, TOPIC, tuple(message))
+        return self._worker is not None or not bridge.is_open(self._client)
+
+    async def _send_slowly(self, message: Retirement) -> None:
+        try:
+            async with asyncio.timeout(RETIRE_TIMEOUT_S):
+                if self._ledger is None:
+                    await bridge.call_dask(self._client, "log_event", topic=TOPIC, msg=tuple(message))
+                elif self.count.queue.client.state is ClientState.CONNECTED:  # it has outlived its scheduler
+                    await self.count.settle(Retired(message.shares, message.closed_at, message.is_left_open))
+        except (RaftcoordError, OSError) as error:  # a later `close` that keeps items logs the remedy
+            logger.info("dask_queue_handle_stays queue=%r error=%r", self.count.queue.name, error)
+
+
+def _on_handle_end(reference: weakref.ref[Share], _: object) -> None:
+    if (share := reference()) is not None:
+        share._drop()
+
+
+def retire_worker_shares(worker: Any) -> None:
+    """Retire the handles that remain in a stopping worker's modules, unless its scheduler shares them."""
+    for share in tuple(_unretired):
+        if share._worker is worker and share._ledger is None:
+            share._drop()
+
+
+@functools.cache
+def _retire_at_exit() -> None:
+    """Register the exit handler late, so that it runs before raftcoord and Dask close their clients."""
+
+    async def drop_all() -> None:
+        await asyncio.gather(*(share.drop() for share in tuple(_unretired)))
+
+    def retire() -> None:
+        if _unretired:
+            bridge.call(drop_all())
+
+    call_at_exit(retire)

@@ -1,0 +1,120 @@
+"""What a redirected queue's `close` leaves for the next run in an explicit namespace."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+
+import pytest
+from distributed import Queue
+
+from raftcoord import dask as ours
+from raftcoord.dask import RaftcoordPlugin, queue_shares
+from tests.dask.dask_world import dask_client
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def run(raftcoord_cluster, name):
+    """Return a function that starts a run: a new scheduler with the same namespace."""
+    return lambda workers=0: dask_client(
+        RaftcoordPlugin(raftcoord_cluster, namespace=name, redirect=True), workers
+    )
+
+
+def sizes(*names):
+    return [ours.Queue(name).qsize() for name in names]
+
+
+def put_in_task(client, queue):
+    client.submit(lambda: (Queue(queue) if isinstance(queue, str) else queue).put(1), pure=False).result()
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_shutdown_finishes_only_closes_that_nothing_contradicts(run, is_remote, monkeypatch, caplog):
+    with run(workers=1) as client:
+        if is_remote:
+            monkeypatch.setattr(queue_shares, "_local_ledgers", {})
+        passed, by_name, reopened = Queue("passed"), Queue("by name"), Queue("reopened")
+        for queue in (passed, "by name", reopened, "never closed"):
+            put_in_task(client, queue)
+        for each in ("left open", "reset at the end"):
+            Queue(each).put(1)
+        monitor = Queue("left open")
+        for queue in (monitor, passed, by_name, reopened):
+            queue.qsize(), queue.close()
+        Queue("reset at the end").close()
+        put_in_task(client, "reopened")
+        assert sizes("passed", "by name") == [1, 1]
+        caplog.clear()
+    assert sizes("passed", "by name", "reset at the end") == [0, 0, 0]
+    assert sizes("reopened", "never closed", "left open") == [2, 1, 1]
+    assert [each in caplog.text for each in ("reopened", "left open", "never closed")] == [True, True, False]
+
+
+def test_only_an_unused_handle_of_a_client_resets_an_earlier_runs_queue(run, caplog):
+    with run():
+        Queue("x").put(1)
+        Queue("x").put(2)
+    with run(workers=1) as client:
+        client.submit(lambda: Queue("x").close()).result()
+        used = Queue("x")
+        used.qsize(), used.close()
+        assert sizes("x") == [2]
+    assert "dask_queue_kept" in caplog.text
+    with run():
+        Queue("x").close()
+        assert sizes("x") == [0]
+
+
+def test_reset_and_shutdown_spare_live_handles(run, caplog):
+    with run() as other:
+        Queue("of another scheduler", other).put(1)
+        with run():
+            survivor, original = Queue("survivor"), Queue("copied")
+            copy = pickle.loads(pickle.dumps(original))  # noqa: S301 - trusted data
+            survivor.put(1), copy.put(1), original.close()
+        with run():
+            for each in ("survivor", "copied", "of another scheduler"):
+                caplog.clear()
+                Queue(each).close()
+                assert sizes(each) == [1]
+                assert eventually(lambda: "raftcoord.dask.Queue(name).close()" in caplog.text)
+            del survivor
+            Queue("survivor").close()
+            assert sizes("survivor") == [0]
+
+
+def test_shares_that_a_scheduler_was_not_told_of_keep_the_items(run, monkeypatch):
+    with run():
+        with monkeypatch.context() as crash:  # like a handle of release 0.8.0
+            crash.setattr(queue_shares.Share, "_drop", queue_shares.Share._take)
+            Queue("x").put(1)
+        closed = Queue("x")
+        pickle.dumps(closed), closed.close()
+    with run():
+        Queue("x").close()
+        assert sizes("x") == [1]
+
+
+PROGRAM = """
+import sys
+from distributed import Client, Queue
+from raftcoord.dask import RaftcoordPlugin
+
+with Client(processes=False, n_workers=0, dashboard_address="127.0.0.1:0") as client:
+    client.register_plugin(RaftcoordPlugin(sys.argv[1], namespace=sys.argv[2], redirect=True))
+    queue = Queue("x")
+    queue.put(1)
+"""
+
+
+def test_handle_that_lives_until_its_process_exits_allows_a_reset(run, raftcoord_cluster, name):
+    subprocess.run([sys.executable, "-c", PROGRAM, raftcoord_cluster.address, name], check=True)
+    with run():
+        assert sizes("x") == [1]
+        Queue("x").close()
+        assert sizes("x") == [0]
