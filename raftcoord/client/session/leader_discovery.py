@@ -79,8 +79,8 @@ class _Rejection(msgspec.Struct, frozen=True):
 _OUTDATED: Final = _Rejection(None, "has older data than this client has already seen")
 _OUTDATED_ADVICE: Final = (
     "If a restore or recovery has replaced that cluster, stop its old replicas. If it is the only cluster, "
-    "its data directories were rolled back, as with VM snapshots, and acknowledged writes are lost: restart "
-    "this application to accept that, or run `raftcoord recover`, which also keeps fencing tokens unique"
+    "its data directories were rolled back, as with VM snapshots, and acknowledged writes are lost: stop the "
+    "replicas and run `raftcoord recover`, or restart this application and accept that fencing tokens repeat"
 )
 
 
