@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from types import TracebackType
 from typing import Final, Self, TypeVar
 from weakref import WeakKeyDictionary
@@ -94,6 +95,8 @@ async def find_suspect(
     Args:
         own_limit: a broker's delivery limit. With `fail_dead_letters`, it is lower than the queue's.
     """
+    if max(map(itemgetter(3), granted)) == 1:  # the usual batch has only first deliveries
+        return None
     limits: dict[int, int | None] = {}  # by position in `sources`
     for position, fields in enumerate(granted):
         if (used := fields[3] - 1) and _may_be_blameless(fields):
