@@ -189,6 +189,7 @@ class Shaped:
     [
         Shaped(lambda ok, state: (ok, state)),
         Shaped(lambda ok, state: [ok, state], "a"),
+        Shaped(lambda ok, state: [ok, state], 1),  # `[False, 1]` equals `[False, True]`
         Shaped(lambda ok, state: (state, ok)),
         Shaped(lambda ok, state: (ok, state), True),
     ],

@@ -129,8 +129,9 @@ class ModelRules:
 def _looks_like_ok_and_state(states: object) -> bool:
     if not isinstance(states, tuple | list) or len(states) != 2:
         return False
+    flags = [state for state in states if isinstance(state, bool)]
     # `[True, False]` is the documented way to return both states of a flag.
-    return any(isinstance(state, bool) for state in states) and states not in ([True, False], [False, True])
+    return bool(flags) and not (isinstance(states, list) and len(set(flags)) == 2)
 
 
 class _Node(NamedTuple):
