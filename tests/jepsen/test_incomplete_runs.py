@@ -19,11 +19,16 @@ from tests.jepsen.history_builder import History
 
 
 def saved_run(
-    directory: Path, *, final_read: int = 1, is_analyzed: bool = True, is_counted: bool = True
+    directory: Path,
+    *,
+    final_read: int = 1,
+    restored_read: int = 2,
+    is_analyzed: bool = True,
+    is_counted: bool = True,
 ) -> Path:
     """Save a run that writes 1 and 2, and that has a backup. Return the path of its history."""
     calls = History().call("write", 1, 1).call("write", 2, 2).call("read", None, final_read, client="9:final")
-    restored = History().call("read", None, 2, client="900:final", at=(8, 9))
+    restored = History().call("read", None, restored_read, client="900:final", at=(8, 9))
     (directory / "restored-0").mkdir()
     for path, history in ((directory / "client-1.jsonl", calls), (directory / "restored-0/part", restored)):
         path.write_text("".join(json.dumps(event) + "\n" for event in history.events))
@@ -35,7 +40,7 @@ def saved_run(
         del stored["events"]
         (directory / RESULTS).write_text(json.dumps(stored))
     if is_analyzed:
-        assert main(["analyze", str(directory)]) == (0 if final_read == 2 else 1)
+        assert main(["analyze", str(directory)]) == (0 if final_read == restored_read == 2 else 1)
     return directory / HISTORY
 
 
@@ -67,6 +72,24 @@ def test_history_without_any_count_must_reach_the_final_read(tmp_path, capsys):
     assert_refused(tmp_path, capsys, "ends before the final read")
     path.write_text(text)
     assert main(["analyze", str(tmp_path)]) == 1
+
+
+def test_cut_history_that_an_earlier_release_counted_again_is_refused(tmp_path, capsys):
+    path = saved_run(tmp_path, is_counted=False)
+    path.write_text("".join(path.read_text().splitlines(keepends=True)[:4]))
+    stored = json.loads((tmp_path / RESULTS).read_text())
+    stored |= {"verdict": "VALID", "operations": 2, "counts": {"write": {"ok": 2}}, "problems": []}
+    (tmp_path / RESULTS).write_text(json.dumps(stored))
+    assert_refused(tmp_path, capsys, "ends before the final read")
+
+
+def test_uncounted_history_of_restored_backup_must_still_show_its_violation(tmp_path, capsys):
+    saved_run(tmp_path, final_read=2, restored_read=1, is_counted=False)
+    assert main(["analyze", str(tmp_path)]) == 1
+    path = tmp_path / "restored-0" / HISTORY
+    for text in (path.read_text().splitlines(keepends=True)[0], ""):
+        path.write_text(text)
+        assert_refused(tmp_path, capsys, f"{path} is incomplete")
 
 
 def test_incomplete_history_of_restored_backup_is_refused(tmp_path, capsys):
