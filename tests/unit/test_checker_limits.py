@@ -108,7 +108,7 @@ def test_stale_read_is_explained_by_the_calls_that_contradict_each_other():
         "  - [0, 1] client 0: Write(value=1) -> None",
         "  - [4, 5] client 0: Write(value=2) -> None",
         "  - [6, 7] client 0: Read() -> 1",
-        "stale read or lost write: 2 replaced 1 before the last of these reads was called",
+        "stale read or lost write: a read returned 1 after 2 had replaced it",
     ]
 
 

@@ -310,6 +310,7 @@ def test_linearization_omits_unneeded_indeterminate_operations() -> None:
     result = check(RegisterModel(), [lost(0, Set(5)), *in_turn((Set(1), None), (Get(), 1))])
     assert (len(result.longest), result.blocked) == (2, ())
     assert result.explain().startswith("linearizable: 2 of 3 operations linearized")
+    assert "the others have unknown outcomes" in result.explain()
     empty = check(RegisterModel(), [])
     assert (empty.verdict, empty.longest, empty.steps) == (Verdict.LINEARIZABLE, (), 0)
 

@@ -58,10 +58,13 @@ class Result:
             return f"nothing to check: no operation completed ({self.operations_count} recorded)"
         if self.verdict is Verdict.UNDECIDED:
             return f"undecided: the search gave up after {self.steps} steps, and found no violation"
-        return (
+        summary = (
             f"{self.verdict.value}: {len(self.longest)} of {self.operations_count} operations linearized "
             f"in {self.steps} steps"
         )
+        if self.verdict is Verdict.LINEARIZABLE and len(self.longest) < self.operations_count:
+            return f"{summary} (the others have unknown outcomes, and need not have taken effect)"
+        return summary
 
     def explain(self) -> str:
         """Return a short report: the evidence for the verdict, or why the search gave up."""

@@ -299,8 +299,8 @@ class Search:
             lines.append(f"  - up to {overlap} calls at once: use fewer clients per object")
         if unknown_count:
             lines.append(
-                f"  - {unknown_count} unknown outcomes: use a new object after each fault, and leave out "
-                "calls that certainly had no effect"
+                f"  - {unknown_count} unknown outcome{'s' * (unknown_count > 1)}: use a new object after "
+                "each fault, and leave out calls that certainly had no effect"
             )
         if len(lines) == 2:
             lines.pop()
