@@ -1,10 +1,10 @@
 """Ends the waits and leases of redirected objects with their Dask client, as Dask does.
 
-Dask has no hook for the end of a client, so timers poll its status.
+Dask has no hook for the end of a client, so one timer per event loop polls its status.
 
 Invariants:
   1. A wait fails once its client has closed or has given up on its scheduler, but not while it reconnects.
-     A call that succeeds within `POLL_S` still works afterwards.
+     A call that succeeds within `GRACE_S` still works afterwards.
   2. A lease is released one lease timeout after its client was closed. It survives a lost scheduler.
   3. The former holder's release raises `LockLost`, and never ends a newer grant.
 """
@@ -15,8 +15,9 @@ import asyncio
 import contextvars
 import functools
 import math
-from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 from distributed import Client
 from msgspec.structs import astuple
@@ -35,7 +36,30 @@ logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 
-POLL_S: Final = 1.0
+POLL_S: Final = 0.25
+GRACE_S: Final = 1.0
+
+_Checks: TypeAlias = dict[object, Callable[[float], None]]  # each takes the loop's time
+_checks: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Checks]] = WeakKeyDictionary()
+
+
+def _polled() -> _Checks:
+    """Return the checks that this event loop runs periodically. A timer for each call would slow it down."""
+    loop = asyncio.get_running_loop()
+    if (checks := _checks.get(loop)) is None:
+        checks = _checks[loop] = {}
+        loop.call_later(POLL_S, _poll, context=contextvars.Context())
+    return checks
+
+
+def _poll() -> None:
+    loop = asyncio.get_running_loop()
+    if not (checks := _checks[loop]):
+        del _checks[loop]
+        return
+    loop.call_later(POLL_S, _poll)
+    for check in tuple(checks.values()):
+        check(loop.time())
 
 
 def until_closed(
@@ -50,17 +74,14 @@ def until_closed(
 
 
 async def _until_closed(client: Client, wait: Coroutine[Any, Any, _T], is_test: bool) -> _T:
-    loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
+    checks, grace_ends_at = _polled(), asyncio.get_running_loop().time() + GRACE_S
 
-    def poll() -> None:
-        nonlocal timer
-        if bridge.is_open(client):
-            timer = loop.call_later(POLL_S, poll)
-        else:
-            limit.reschedule(0)
+    def check(now: float) -> None:
+        if now >= grace_ends_at and not bridge.is_open(client):
+            del checks[check]
+            limit.reschedule(now)
 
-    timer = loop.call_later(POLL_S, poll)
+    checks[check] = check
     try:
         async with asyncio.timeout(None) as limit:
             result = await wait
@@ -74,7 +95,7 @@ async def _until_closed(client: Client, wait: Coroutine[Any, Any, _T], is_test: 
             raise bridge.closed_error() from None
         raise
     finally:
-        timer.cancel()
+        checks.pop(check, None)
     if is_test and not result and not bridge.is_open(client):
         raise bridge.closed_error()
     return result
@@ -91,10 +112,6 @@ class DaskGrants(AcquirableHandle):
     """Treats unfenced grants as Dask does: any thread or task can release them, and they can expire."""
 
     @functools.cached_property
-    def _timers(self) -> dict[Hold, asyncio.TimerHandle]:
-        return {}
-
-    @functools.cached_property
     def _lease_s(self) -> float:
         """As in Dask, the lease timeout at the handle's first use applies."""
         return configured_lease_s() or DASK_LEASE_S
@@ -103,21 +120,22 @@ class DaskGrants(AcquirableHandle):
         """Tie the caller's new grant to a Dask client (invariant 2). Runs on the loop thread."""
         warn_of_changed_lease(client, self._lease_s)
         hold = self._holdings.newest_of(current_owner())
-        if hold is not None and self._lease_s < math.inf:
-            self._watch(client, hold, is_due=False)
+        assert hold is not None
+        checks, due_at = _polled(), math.inf
 
-    def _watch(self, client: Client, hold: Hold, is_due: bool) -> None:
-        self._timers.pop(hold, None)
-        is_closed = not bridge.is_open(client)
-        has_lost_scheduler = is_closed and client.scheduler_comm is None
-        if has_lost_scheduler or hold not in self._holdings or not hold.is_alive():
-            return
-        if is_due:
-            hold.core.background.start(self._expire(hold))
-            return
-        delay_s, context = self._lease_s if is_closed else POLL_S, contextvars.Context()
-        loop = asyncio.get_running_loop()
-        self._timers[hold] = loop.call_later(delay_s, self._watch, client, hold, is_closed, context=context)
+        def check(now: float) -> None:
+            nonlocal due_at
+            is_closed = not bridge.is_open(client)
+            has_lost_scheduler = is_closed and client.scheduler_comm is None
+            if has_lost_scheduler or hold not in self._holdings or not hold.is_alive():
+                del checks[hold]
+            elif now >= due_at:
+                del checks[hold]
+                hold.core.background.start(self._expire(hold))
+            elif is_closed:
+                due_at = min(due_at, now + self._lease_s)
+
+        checks[hold] = check
 
     async def _expire(self, hold: Hold) -> None:
         if hold not in self._holdings:
@@ -137,8 +155,7 @@ class DaskGrants(AcquirableHandle):
         if isinstance(hold, _ExpiredHold):
             holdings.forget(hold)
             raise LockLost(f"{self._what} was released {self._lease_s:g} s after its Dask client closed")
-        if hold is not None and (timer := self._timers.pop(hold, None)):
-            timer.cancel()  # it would keep this handle, and so an outdated client, in use
+        _checks.get(asyncio.get_running_loop(), {}).pop(hold, None)  # it would keep an outdated client in use
         await super()._release(hold, timeout)
 
 

@@ -28,6 +28,7 @@ POLL_S = 0.05
 def first(raftcoord_cluster, name, monkeypatch):
     """The client of a redirecting cluster, which stays open."""
     monkeypatch.setattr(client_end, "POLL_S", POLL_S)
+    monkeypatch.setattr(client_end, "GRACE_S", POLL_S)
     with dask_client(RaftcoordPlugin(raftcoord_cluster, namespace=name, redirect=True), workers=0) as client:
         yield client
 

@@ -99,13 +99,16 @@ RAFTCOORD: Final = Project(
             f"tests/dask/test_dask_{name}.py"
             for name in [
                 "async",
+                "closed_clients",
                 "delivery",
+                "escapes",
                 "fenced",
                 "futures",
                 "locks",
                 "objects",
                 "parity",
                 "plugin",
+                "queue_runs",
                 "redirection",
             ]
         ),
