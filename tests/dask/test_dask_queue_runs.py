@@ -118,3 +118,11 @@ def test_handle_that_lives_until_its_process_exits_allows_a_reset(run, raftcoord
         assert sizes("x") == [1]
         Queue("x").close()
         assert sizes("x") == [0]
+
+
+def test_reset_that_spares_an_uncounted_handle_logs_the_remedy(run, caplog):
+    with run():
+        ours.Queue("x").put(1)
+        Queue("x").close()
+        assert sizes("x") == [1]
+        assert eventually(lambda: "dask_queue_kept" in caplog.text)
