@@ -36,12 +36,12 @@ class Retired:
     """The shares of one queue that end with a scheduler.
 
     Attributes:
-        closed_at: the count just after the latest `close` that kept the queue, or None without such a call.
+        closed_revision: the count's revision after the latest `close` that kept the queue, or 0.
         is_left_open: whether a client has dropped a handle without closing it, since the latest reset.
     """
 
     shares: int = 0
-    closed_at: float | None = None
+    closed_revision: int = 0
     is_left_open: bool = False
 
 
@@ -55,8 +55,8 @@ class QueueCount:
         self._count: aio.Variable[float] = aio.Variable(name, queue.client)
         self._lock = aio.Lock(name, queue.client, fenced=True)
 
-    async def read(self, timeout_s: float | None) -> float:
-        return (await read_for_update(self._count, 0, timeout_s)).value
+    async def revision(self, timeout_s: float | None) -> int:
+        return (await read_for_update(self._count, 0, timeout_s)).revision
 
     async def add(self) -> bool:
         """Add a share. Return whether the handle may give it back (invariant 3)."""
@@ -85,8 +85,9 @@ class QueueCount:
                 total, revision = await read_for_update(self._count, 0, None)
                 if not total or total < retired.shares:
                     return  # the count was deleted meanwhile, so the shares in it are not these
-                # A higher count means that a handle was opened after the close, and may have added items.
-                is_closed = not retired.is_left_open and total <= (retired.closed_at or 0)
+                # After any later change, the items may be new. The count's value cannot tell: the queue may
+                # have been removed, and then filled again through as many handles.
+                is_closed = not retired.is_left_open and revision == retired.closed_revision
                 rest = total - retired.shares
                 is_done = is_closed and (not rest or (rest == LEFT_OPEN and not await self.queue.qsize()))
                 if is_done and await self._delete(revision):
@@ -96,7 +97,7 @@ class QueueCount:
                     rest = int(rest) + LEFT_OPEN
                 if not is_done and await self._count.compare_and_set(value=rest, revision=revision):
                     break
-        if retired.closed_at is not None:
+        if retired.closed_revision:
             await self.warn_if_kept()
 
     async def _delete(self, revision: int) -> bool:

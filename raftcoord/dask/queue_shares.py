@@ -45,7 +45,7 @@ class Retirement(NamedTuple):
     addresses: Addresses
     name: bytes
     shares: int
-    closed_at: float | None
+    closed_revision: int
     is_reset: bool
     is_left_open: bool
 
@@ -67,7 +67,7 @@ class Ledger:
             if key in queues or len(queues) < QUEUES_MAX:
                 retired = queues.setdefault(key, Retired())
                 retired.shares += message.shares
-                retired.closed_at = message.closed_at or retired.closed_at
+                retired.closed_revision = max(retired.closed_revision, message.closed_revision)
                 retired.is_left_open = message.is_left_open or (retired.is_left_open and not message.is_reset)
                 return True
         warn_once("dask_queue_kept", f"the shutdown removes only closed queues among the first {QUEUES_MAX}")
@@ -127,10 +127,7 @@ class Share:
                 await count.warn_if_kept()
             return []
         if has_copies:
-            total = None
-            with contextlib.suppress(RaftcoordError):  # the queue then counts as left open
-                total = await count.read(RETIRE_TIMEOUT_S) if self._scope else None
-            await self._retire(1, total)
+            await self._report_close(1)
             return []
         try:
             total, records = await count.release(is_reset=is_reset)
@@ -142,7 +139,7 @@ class Share:
             )
             return []
         if total and self._client is not None:
-            await self._retire(0, total, is_reset=is_reset)
+            await self._report_close(0, is_reset=is_reset)
             if is_reset:
                 await count.warn_if_kept()
         return records
@@ -165,21 +162,24 @@ class Share:
         if self._take() and not self._send(message := self._message(1, is_left_open=True)):
             await self._send_slowly(message)
 
-    async def _retire(self, shares: int, closed_at: float | None, *, is_reset: bool = False) -> None:
-        if not self._send(message := self._message(shares, closed_at, is_reset=is_reset)):
+    async def _report_close(self, shares: int, *, is_reset: bool = False) -> None:
+        revision = 0
+        with contextlib.suppress(RaftcoordError):  # the queue then counts as left open
+            revision = await self.count.revision(RETIRE_TIMEOUT_S) if self._scope else 0
+        if not self._send(message := self._message(shares, revision, is_reset=is_reset)):
             await self._send_slowly(message)
 
     def _message(
         self,
         shares: int,
-        closed_at: float | None = None,
+        closed_revision: int = 0,
         *,
         is_reset: bool = False,
         is_left_open: bool = False,
     ) -> Retirement:
         addresses, name = self._scope.addresses if self._scope else (), pack_value(self.count.queue.name)
         return Retirement(
-            addresses, name, shares, closed_at, is_reset, is_left_open and self._client is not None
+            addresses, name, shares, closed_revision, is_reset, is_left_open and self._client is not None
         )
 
     def _send(self, message: Retirement) -> bool:
@@ -197,7 +197,9 @@ class Share:
                 if self._ledger is None:
                     await bridge.call_dask(self._client, "log_event", topic=TOPIC, msg=tuple(message))
                 elif self.count.queue.client.state is ClientState.CONNECTED:  # it has outlived its scheduler
-                    await self.count.settle(Retired(message.shares, message.closed_at, message.is_left_open))
+                    await self.count.settle(
+                        Retired(message.shares, message.closed_revision, message.is_left_open)
+                    )
         except (RaftcoordError, OSError) as error:  # a later `close` that keeps items logs the remedy
             logger.info("dask_queue_handle_stays queue=%r error=%r", self.count.queue.name, error)
 

@@ -126,3 +126,11 @@ def test_reset_that_spares_an_uncounted_handle_logs_the_remedy(run, caplog):
         Queue("x").close()
         assert sizes("x") == [1]
         assert eventually(lambda: "dask_queue_kept" in caplog.text)
+
+
+def test_close_of_an_earlier_queue_does_not_remove_its_successor(run):
+    with run(workers=1) as client:
+        for each in (Queue("x"), Queue("x")):
+            each.close()
+        put_in_task(client, "x")
+    assert sizes("x") == [1]
