@@ -62,6 +62,27 @@ def test_copy_of_an_object_that_dask_has_bound_stays_dasks_own(plugin):
         assert bound.get(0) == copy.copy(bound).get(0) == 1
 
 
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_object_that_was_sent_before_the_registration_stays_with_its_copy(plugin, is_finished):
+    lock, result = Lock("x"), Variable("x")
+    with dask_client() as client:
+        task = client.submit(lambda: lock.acquire() and result.set(1))
+        if is_finished:
+            task.result()
+            task.release()
+        client.register_plugin(plugin)
+        client.register_plugin(plugin)
+        assert result.get(10) == 1
+        assert lock.locked()
+
+
+def test_early_object_that_is_only_sent_belongs_to_each_scheduler_in_turn(plugin):
+    lock = Lock("x")
+    for each in (plugin, plugin, None):
+        with dask_client(each) as client, Lock("x"):
+            assert client.submit(lambda: lock.locked()).result()
+
+
 PRELOAD = """
 from distributed import Variable
 async def dask_setup(worker):
