@@ -140,7 +140,11 @@ class DaskGrants(AcquirableHandle):
     async def _expire(self, hold: Hold) -> None:
         if hold not in self._holdings:
             return  # its holder released it before this task started
-        logger.warning("dask_lease_expired object=%s text=%r", self._what, "its Dask client has closed")
+        logger.warning(
+            "dask_lease_expired object=%s text=%r",
+            self._what,
+            "its Dask client has closed; release locks before client.close()",
+        )
         hold.core.forget(self._holdings.add(_ExpiredHold(*astuple(hold))))
         try:
             await super()._release(hold, None)

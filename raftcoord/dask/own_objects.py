@@ -35,8 +35,9 @@ _WATCHED_HANDLERS: Final = {
     "Event": ("event_set", "event_clear", "event_wait", "event_is_set"),
 }
 _CURE: Final = (
-    "Preload raftcoord.dask (distributed.client.preload) or register RaftcoordPlugin in every process that "
-    "has a Dask client, before it uses objects, and derive subclasses from raftcoord.dask"
+    "Preload raftcoord.dask (distributed.client.preload) in every process that has a Dask client, or "
+    "register RaftcoordPlugin there with the scheduler's addresses, namespace and redirect=True. Do that "
+    "before the process uses objects, and derive subclasses from raftcoord.dask"
 )
 
 
