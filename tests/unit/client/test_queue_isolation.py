@@ -56,6 +56,18 @@ async def test_isolation_requeues_few_items(consume, every, requeued_max):
         assert peer.asked(queues.ClaimMany)[-1].count == 100
 
 
+@pytest.mark.parametrize("consume", [by_loop, by_batches])
+async def test_delivery_limit_is_read_once_for_each_run_of_suspects(consume):
+    async with filled(21, deliveries_max=3) as (peer, jobs):
+        await fail_once(jobs, range(20))
+        assert await work(consume(jobs)) == list(range(21))
+        assert len(peer.asked(queues.Summarize)) == 1
+        await jobs.configure(deliveries_max=0)
+        await jobs.put_many(range(2))
+        await fail_once(jobs, [0, 1])
+        assert len(await jobs.claim_many(2)) == 2
+
+
 @pytest.mark.parametrize(
     ("version", "deliveries_max", "count"), [(6, 0, 3), (6, 3, 1), (5, 0, 3), (5, 3, 1), (3, 3, 3)]
 )

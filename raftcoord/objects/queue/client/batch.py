@@ -82,32 +82,6 @@ def _may_be_blameless(fields: Claimed) -> bool:
     )
 
 
-async def find_suspect(
-    granted: Sequence[Claimed],
-    states: Sequence[ClaimState],
-    sources: Sequence[Source],
-    backlog: Backlog,
-    deadline: Deadline,
-    own_limit: int | None,
-) -> int | None:
-    """Return the position of a batch's first suspect (invariant 4), or None.
-
-    Args:
-        own_limit: a broker's delivery limit. With `fail_dead_letters`, it is lower than the queue's.
-    """
-    if max(map(itemgetter(3), granted)) == 1:  # the usual batch has only first deliveries
-        return None
-    limits: dict[int, int | None] = {}  # by position in `sources`
-    for position, fields in enumerate(granted):
-        if (used := fields[3] - 1) and _may_be_blameless(fields):
-            if (index := fields[0]) not in limits:
-                expected = own_limit or sources[index].options.deliveries_max
-                limits[index] = await deadline.bound(backlog.read_deliveries_max(states[position], expected))
-            if any(limit and used >= limit // 2 for limit in (limits[index], own_limit)):
-                return position
-    return None
-
-
 class Isolation:
     """Splits the batches of one client, and remembers which queues have a run of suspects (invariant 5).
 
@@ -117,6 +91,7 @@ class Isolation:
 
     def __init__(self) -> None:
         self._counts: dict[bytes, int] = {}  # by queue; only counts below `CLAIMED_MAX`
+        self._run_limit: dict[bytes, int | None] = {}  # of the latest suspect's queue, until its run ends
 
     def count_max(self, sources: Sequence[Source]) -> int:
         """Return how many items to claim from these queues at most."""
@@ -124,8 +99,39 @@ class Isolation:
             return CLAIMED_MAX
         return min(self._counts.get(source.key, CLAIMED_MAX) for source in sources)
 
+    async def find_suspect(
+        self,
+        granted: Sequence[Claimed],
+        states: Sequence[ClaimState],
+        sources: Sequence[Source],
+        backlog: Backlog,
+        deadline: Deadline,
+        own_limit: int | None,
+    ) -> int | None:
+        """Return the position of a batch's first suspect (invariant 4), or None.
+
+        Args:
+            own_limit: a broker's delivery limit. With `fail_dead_letters`, it is lower than the queue's.
+        """
+        if max(map(itemgetter(3), granted)) == 1:  # the usual batch has only first deliveries
+            return None
+        limits = self._run_limit.copy()
+        for position, (fields, state) in enumerate(zip(granted, states, strict=True)):
+            if (used := fields[3] - 1) and _may_be_blameless(fields):
+                if own_limit and used >= own_limit // 2:
+                    return position
+                if (key := state.hold.key) not in limits:
+                    expected = own_limit or sources[fields[0]].options.deliveries_max
+                    limits[key] = await deadline.bound(backlog.read_deliveries_max(state, expected))
+                if (limit := limits[key]) and used >= limit // 2:
+                    if backlog.has_read_options(state):  # an assumed limit applies to one batch only
+                        self._run_limit = {key: limit}
+                    return position
+        return None
+
     def note_batch_without_suspect(self, sources: Sequence[Source]) -> None:
-        for source in sources if self._counts else ():
+        for source in sources if self._counts or self._run_limit else ():
+            self._run_limit.pop(source.key, None)
             if (count := 2 * self._counts.pop(source.key, CLAIMED_MAX)) < CLAIMED_MAX:
                 self._counts[source.key] = count
 
