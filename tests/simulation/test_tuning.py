@@ -30,6 +30,10 @@ NOT_DRAWN = {
         "no link is that slow: tests/unit/client/test_client_dropped_connections.py"
     ),
     "raftcoord.objects.client.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
+    "raftcoord.objects.queue.client.backlog._ASSUMED_DELIVERIES_MAX": "a stand-in for a queue's option",
+    "raftcoord.objects.queue.client.batch.ISOLATING_QUEUES_MAX": (
+        "no run has that many queues: tests/unit/client/test_queue_isolation.py"
+    ),
     "raftcoord.objects.queue.client.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.fired.RANGES_MAX": "the model never forgets a gap: test_machine_schedules.py",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",

@@ -10,7 +10,7 @@ from raftcoord.dask.scopes import Scope
 async def test_token_is_sent_only_for_its_own_cluster(address, token, monkeypatch):
     """Another client may have pointed the old scheduler at another cluster."""
 
-    async def register(client, sent, name, idempotent):
+    async def register(client, sent, name, idempotent, may_undo):
         registered.append((sent.addresses, sent._token))
 
     registered, original = [], object.__new__(RaftcoordPlugin)  # its constructor changes the process
