@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -62,10 +63,10 @@ async def _upgrade_through_releases(context: FaultContext) -> str:
         versions.append(await _finalize(cluster))
         await verify(cluster)
         await wait_until(lambda: _have_same_members(cluster), "all replicas agree on the membership")
-    # The current code may share the cluster version of the last published release.
+    # A release may share the cluster version of its predecessor, and so may the current code.
     *published, current, future = versions
     if (
-        published != sorted(set(published))
+        any(later - earlier not in (0, 1) for earlier, later in itertools.pairwise(published))
         or not published[-1] <= current == THIS_RELEASE.max_version < future
     ):
         raise InvariantViolated(f"the cluster version did not follow the releases: {versions}")

@@ -76,6 +76,15 @@ def test_object_that_was_sent_before_the_registration_stays_with_its_copy(plugin
         assert lock.locked()
 
 
+def test_early_lock_is_redirected_even_if_its_first_use_is_a_needless_release(plugin):
+    lock = Lock("x")
+    with dask_client(plugin):
+        with pytest.raises(RuntimeError):
+            lock.release()
+        with lock:
+            assert Lock("x").locked()
+
+
 def test_early_object_that_is_only_sent_belongs_to_each_scheduler_in_turn(plugin):
     lock = Lock("x")
     for each in (plugin, plugin, None):

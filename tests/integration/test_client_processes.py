@@ -336,7 +336,9 @@ def write_late():
 from raftcoord import *
 if "False" in sys.argv[2]:
     from raftcoord.objects.client import exit_handle
-    exit_handle.List = None
+    async def list_nothing(variables, namespace):
+        pass
+    exit_handle._EphemeralVariables.delete_all = list_nothing
 Client(sys.argv[1], namespace=sys.argv[2], session_ttl="1m")
 inside = threading.Event()
 
