@@ -32,11 +32,11 @@ def results_go_to_newest_batch() -> Iterator[None]:
     """Of two in-flight batches with equally many commands, the later gets the results of the earlier."""
     answer = Batcher.deliver_results
 
-    def broken(batcher: Any, batch: Any, results: Any) -> None:
+    def broken(batcher: Any, batch: Any, results: Any) -> Any:
         for _, later in batcher._engine._applier.proposed.values():
             if len(later.submitted) == len(batch.submitted):
                 batch.submitted, later.submitted = later.submitted, batch.submitted
-        answer(batcher, batch, results)
+        return answer(batcher, batch, results)
 
     with patched(Batcher, deliver_results=broken):
         yield
@@ -75,10 +75,11 @@ def bytes_of_one_batch_freed() -> Iterator[None]:
     """A batch's bytes stay counted if it completes while another batch is in flight."""
     answer = Batcher.deliver_results
 
-    def broken(batcher: Any, batch: Any, results: Any) -> None:
-        answer(batcher, batch, results)
+    def broken(batcher: Any, batch: Any, results: Any) -> Any:
+        unanswered = answer(batcher, batch, results)
         if batcher._in_flight:
             batcher.pending_bytes += batch.size_bytes
+        return unanswered
 
     with patched(Batcher, deliver_results=broken):
         yield
