@@ -397,7 +397,36 @@ class Frontend:
     def serve(self, events: TurnEvents) -> None:
         """Respond to clients according to the events of a turn, then submit new work to the engine."""
         try:
-            self._serve(events)
+            if events.failure is not None:
+                self._on_failure(events.failure)
+            if events.leadership_lost:
+                self._demote()
+            if (events.applied or events.reads) and self.batcher.is_leading:
+                self._send_responses(events)
+            if events.applied or events.restored:
+                self._on_state_changed(events)
+            if events.ready_term or self._bootstrapper.is_waiting or self._timekeeper.is_waiting:
+                if events.needs_housekeeping:
+                    self._agreed_clock.poll()
+                self._promote()
+                self._release_hellos()
+            elif events.needs_housekeeping:
+                self._agreed_clock.poll()
+                self._release_hellos()
+            if events.follower_reads or self.reads.follower_barrier.queued:
+                self.reads.serve(events)
+            if self.connections.shared.unflushed:
+                self.connections.flush()
+            if events.needs_housekeeping:
+                with surviving("Frontend._keep_house"):  # it needs no events, and runs again soon
+                    self._keep_house()
+            if self.batcher.is_leading:
+                if events.applied:
+                    self.object_expirer.poll()
+                    self.quota.poll_if_near_limit()
+                self.batcher.propose()
+            if self.barrier.queued:
+                self._engine.read_barrier(self.barrier.take())
         except Exception as error:
             report_unexpected(error, "Frontend.serve")
             self._restart_timer.start()
@@ -415,45 +444,17 @@ class Frontend:
             for session_id in applied.ended:
                 self._end_session(session_id, applied.invalidated_principals)
 
-    def _serve(self, events: TurnEvents) -> None:
-        if events.failure is not None:
-            self._on_failure(events.failure)
-        if events.leadership_lost:
-            self._demote()
-        if (events.applied or events.reads) and self.batcher.is_leading:
-            self._send_responses(events)
-        if events.applied or events.restored:
-            self._on_state_changed(events)
-        is_term_starting = events.ready_term or self._bootstrapper.is_waiting or self._timekeeper.is_waiting
-        if events.needs_housekeeping or is_term_starting:
-            if events.needs_housekeeping:
-                self._agreed_clock.poll()
-            if is_term_starting:
-                self._promote()
-            if not self._timekeeper.is_waiting:
-                self._hello.retry_held()
-                self._hello.announce_leader()
-        if events.follower_reads or self.reads.follower_barrier.queued:
-            self.reads.serve(events)
-        if self.connections.shared.unflushed:
-            self.connections.flush()
-        if events.needs_housekeeping:
-            with surviving("Frontend._keep_house"):  # it needs no events, and runs again soon
-                self._keep_house()
-        if self.batcher.is_leading:
-            if events.applied:
-                self.object_expirer.poll()
-                self.quota.poll_if_near_limit()
-            self.batcher.propose()
-        if self.barrier.queued:
-            self._engine.read_barrier(self.barrier.take())
-
     def _restart(self) -> None:
         """Recover from a turn whose events were dropped (invariant 4)."""
         self._engine.step_down()
         self._demote()
         for connection in self.connections:
             connection.close()
+
+    def _release_hellos(self) -> None:
+        if not self._timekeeper.is_waiting:
+            self._hello.retry_held()
+            self._hello.announce_leader()
 
     def _keep_house(self) -> None:
         # After a restart, serving comes before listings.

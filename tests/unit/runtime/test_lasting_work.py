@@ -371,8 +371,7 @@ async def schedules_lose_no_run(world):
 
 @covers(
     "server/frontend.py:Frontend.serve",
-    "server/frontend.py:Frontend._serve",
-    into=[f"Frontend.{name}" for name in ("_serve", "_send_responses", "_on_state_changed", "_keep_house")],
+    into=[f"Frontend.{name}" for name in ("serve", "_send_responses", "_on_state_changed", "_keep_house")],
 )
 async def lock_of_dead_holder_passes_on(world):
     server = await world.replica()
