@@ -1,4 +1,4 @@
-"""Measures notification latency: one connection writes or publishes, and the others listen.
+"""Measures notification latency: one connection writes, and the others listen.
 
 Invariants:
   1. A step ends when every listener has received that step's value. Late values from earlier steps are
@@ -14,7 +14,6 @@ from typing import Final
 
 from benchmarks.systems.system import NotifyingDriver
 
-CANCEL_AGAIN_S: Final = 0.1  # redis-py may lose a cancellation that arrives while it is sending
 FIRST_WAIT_S: Final = 1.0  # notifications may be lost until a listener has subscribed
 
 
@@ -22,10 +21,9 @@ class NotificationProbe:
     """One sender and a group of listeners on the same key."""
 
     def __init__(
-        self, teller: NotifyingDriver, listeners: list[NotifyingDriver], measure: str, key: str, size: int
+        self, teller: NotifyingDriver, listeners: list[NotifyingDriver], key: str, size: int
     ) -> None:
         self._teller = teller
-        self._measure = measure
         self._key = key
         self._size = size
         self._number = 0
@@ -34,7 +32,7 @@ class NotificationProbe:
         self._error: BaseException | None = None
         self._count = len(listeners)
         self._tasks = [
-            asyncio.create_task(listener.listen(measure, key, functools.partial(self._heard, n)))
+            asyncio.create_task(listener.listen(key, functools.partial(self._heard, n)))
             for n, listener in enumerate(listeners)
         ]
         for task in self._tasks:
@@ -64,15 +62,13 @@ class NotificationProbe:
         self._number += 1
         self._missing = set(range(self._count))
         self._all_heard.clear()
-        await self._teller.notify(self._measure, self._key, b"%0*d" % (self._size, self._number))
+        await self._teller.notify(self._key, b"%0*d" % (self._size, self._number))
         await self._all_heard.wait()
         if self._error is not None:
             raise RuntimeError("a listener has stopped") from self._error
 
     async def end(self) -> None:
         """Cancel the listeners."""
-        listening = set(self._tasks)
-        while listening:
-            for task in listening:
-                task.cancel()
-            _, listening = await asyncio.wait(listening, timeout=CANCEL_AGAIN_S)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)

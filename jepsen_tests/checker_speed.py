@@ -1,6 +1,6 @@
-"""Compares the linearizability checker with Porcupine on generated histories: `python -m benchmarks.checker`.
+"""Compares the linearizability checker with Porcupine: `python -m jepsen_tests.checker_speed`.
 
-Each checker reads the same file in a new process, and is stopped at the same limits of CPU time and memory.
+Each checker reads the same generated history in a new process, with the same limits on CPU time and memory.
 Porcupine runs if `jepsen-porcupine` is installed. The benchmark fails if a checker returns a wrong verdict.
 """
 
@@ -104,7 +104,7 @@ def measure(command: list[str], workload: Workload) -> str:
 
 def main() -> None:
     """Print one table row per history."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.checker", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m jepsen_tests.checker_speed", description=__doc__)
     parser.add_argument("--page", action="store_true", help="also write the table into the manual")
     parser.add_argument("--check", type=Path, help=argparse.SUPPRESS)
     options, porcupine = parser.parse_args(), shutil.which("jepsen-porcupine")
@@ -122,7 +122,9 @@ def main() -> None:
         for workload in WORKLOADS:
             with ProcessPoolExecutor(1) as pool:  # returns the generator's memory before the checks
                 pool.submit(write_history, workload, path).result()
-            ours = measure([sys.executable, "-m", "benchmarks.checker", "--check", str(path)], workload)
+            ours = measure(
+                [sys.executable, "-m", "jepsen_tests.checker_speed", "--check", str(path)], workload
+            )
             theirs = measure([porcupine, str(path)], workload) if porcupine else "not installed"
             title = _TITLES[workload.writes] + ", one stale read" * workload.is_stale
             sizes = f"{workload.calls:,} | {workload.clients} | {workload.timeouts:,}"
