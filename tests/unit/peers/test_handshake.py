@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
-from raftcoord.members.membership import initial_membership
+from raftcoord.members.membership import initial_membership, replace_member
 from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
 from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, PeerRejected, parse_hello
 from raftcoord.protocol.frames import FrameError
@@ -87,6 +87,19 @@ def cluster() -> dict[str, Side]:
         greet(sides[dialer], sides[acceptor])
     assert all(side.bootstrap.is_bootstrapped for side in sides.values())
     return sides
+
+
+def test_joiner_is_admitted_only_once_its_approval_is_committed() -> None:
+    """If a later leader truncated the approval, an admitted joiner would never ask to rejoin again."""
+    member, joiner = cluster()["a"], Side("b", seed="wiped", joins=True)
+    joiner.handshake.address_book.own_address = "b:7401"
+    log = member.membership_log
+    log.committed = member.bootstrap.initial_members
+    log.latest = replace_member(log.committed, name="b", address="b:7401")
+    with pytest.raises(PeerRejected, match="not committed yet"):
+        member.handshake.check_hello(joiner.hello("a"))
+    log.committed = log.latest
+    member.handshake.check_hello(joiner.hello("a"))
 
 
 def test_bootstrap_completes_once_all_identities_are_known() -> None:
