@@ -1,4 +1,4 @@
-"""Updates the parts of the manual that are generated from the code.
+"""Updates the generated parts of the manual, and of the pages beside the tests and tools.
 
 A page marks each part with two comments, which name the generator and its optional argument:
 
@@ -210,7 +210,7 @@ def operations() -> str:
         _, _, rules = cleandoc(importlib.import_module(module).__doc__ or "").partition("\n\n")
         name = kind_of(members[0]) if ".objects." in module else module.rpartition(".")[2]
         lines += [
-            f"### Operations: {name}",
+            f"## Operations: {name}",
             rules,
             "\n".join(["| Operation | Description |", "|---|---|", *map(_row, members)]),
         ]
@@ -351,11 +351,17 @@ def written(page: str) -> str:
     return PART.sub(part, page)
 
 
+def pages_beside_code(root: Path = ROOT) -> list[Path]:
+    """Return the contributors' pages that are kept with the tests and tools, outside the manual."""
+    return sorted([*root.glob("tests/*/*.md"), *root.glob("tools/*/*.md")])
+
+
 def main(options: list[str], folder: Path = DOCS) -> None:
     parser = argparse.ArgumentParser(description="Update the generated parts of the manual.")
     parser.add_argument("--check", action="store_true", help="do not write; fail if a page is out of date")
     is_check = parser.parse_args(options).check
-    for path in sorted([*folder.rglob("*.md"), *folder.glob("reference/openapi.json")]):
+    manual = sorted([*folder.rglob("*.md"), *folder.glob("reference/openapi.json")])
+    for path in [*manual, *pages_beside_code(folder.parent)]:
         text = path.read_text("utf-8")
         fresh = written(text) if path.suffix == ".md" else document_text()
         if fresh == text:

@@ -24,6 +24,13 @@ pytestmark = pytest.mark.slow
 
 COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
 PACKAGE = Path(raftcoord.__file__).parent
+PAGES = [*sorted(generate_reference.DOCS.rglob("*.md")), *generate_reference.pages_beside_code()]
+INTERNALS_BESIDE_CODE = (
+    "tests/model/README.md",
+    "tests/simulation/README.md",
+    "tests/transcripts/operations.md",
+    "tools/mutation/README.md",
+)
 
 
 def test_error_reference_gives_cause_and_fix_for_every_error() -> None:
@@ -78,8 +85,10 @@ def test_cli_reference_omits_only_the_descriptions_of_common_options() -> None:
 
 
 def cited_in_internals(pattern: str) -> set[Any]:
-    """Return the matches of `pattern` in the hand-written parts of the pages in `docs/internals`."""
-    pages = [page.read_text("utf-8") for page in (generate_reference.DOCS / "internals").glob("*.md")]
+    """Return the matches of `pattern` in the hand-written parts of the pages about internals."""
+    files = [*(generate_reference.DOCS / "internals").glob("*.md")]
+    files += [site_pages.ROOT / name for name in INTERNALS_BESIDE_CODE]
+    pages = [file.read_text("utf-8") for file in files]
     return {match for text in pages for match in re.findall(pattern, generate_reference.PART.sub("", text))}
 
 
@@ -129,7 +138,7 @@ def problems_in(page: Path, text: str) -> Iterator[str]:
             yield f"nothing leads to {file}"
 
 
-@pytest.mark.parametrize("page", sorted(generate_reference.DOCS.rglob("*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_docs_pages_are_readable_as_plain_markdown(page: Path) -> None:
     assert list(problems_in(page, page.read_text("utf-8"))) == []
 
@@ -150,22 +159,29 @@ def test_docs_check_detects_page_unreadable_as_plain_markdown(text: str, fault: 
     assert any(found.startswith(fault) for found in problems_in(generate_reference.DOCS / "page.md", text))
 
 
+def test_every_generated_part_is_on_a_checked_page() -> None:
+    texts = [page.read_text("utf-8") for page in PAGES]
+    used = {part["name"] for text in texts for part in generate_reference.PART.finditer(text)}
+    assert used == generate_reference.PARTS.keys()
+
+
+@pytest.mark.parametrize("name", ["docs/page.md", "tests/simulation/README.md"])
 def test_docs_generator_detects_and_rewrites_stale_page(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    page = tmp_path / "docs" / "page.md"
-    page.parent.mkdir()
+    page, docs = tmp_path / name, tmp_path / "docs"
+    page.parent.mkdir(parents=True)
     page.write_text(
         "# Promises\n\n<!-- `make generate` writes this: promises -->\nold\n<!-- until here -->\nend\n"
     )
-    with pytest.raises(SystemExit, match=r"docs/page.md is out of date: run `make generate`"):
-        generate_reference.main(["--check"], page.parent)
-    generate_reference.main([], page.parent)
-    assert capsys.readouterr().out == "wrote docs/page.md\n"
+    with pytest.raises(SystemExit, match=f"{name} is out of date: run `make generate`"):
+        generate_reference.main(["--check"], docs)
+    generate_reference.main([], docs)
+    assert capsys.readouterr().out == f"wrote {name}\n"
     text = page.read_text()
     assert "\nold\n" not in text
     assert text.endswith("<!-- until here -->\nend\n")
-    generate_reference.main(["--check"], page.parent)
+    generate_reference.main(["--check"], docs)
 
 
 def test_api_reference_covers_public_classes_and_methods() -> None:

@@ -1,6 +1,6 @@
 """Mutation testing: inject small bugs, and check that the tests or the simulation catch them.
 
-docs/internals/mutation-testing.md explains what is mutated, which checks run, and how to handle survivors.
+tools/mutation/README.md explains what is mutated, which checks run, and how to handle survivors.
 """
 
 from __future__ import annotations
