@@ -1,4 +1,4 @@
-"""Rolling upgrades under load: from 0.1.0 with authentication enabled afterward, and from 0.7.0 and back."""
+"""Rolling upgrades under load: from 0.1.0 with authentication enabled afterward, and with a rollback."""
 
 from __future__ import annotations
 
@@ -64,8 +64,9 @@ with Client(sys.argv[1], session_ttl="5m", timeout="2m") as client:
 class Deployment:
     """Three replicas with configuration files as in the manual, each on an old release or this one."""
 
-    def __init__(self, directory: Path, old: Path) -> None:
-        self._folder, self._old = directory, old
+    def __init__(self, directory: Path, old_release: str) -> None:
+        self.old_release = old_release
+        self._folder, self._old = directory, unpack(old_release, directory)
         addresses = free_addresses(6)
         self._listen = dict(zip(("r1", "r2", "r3"), addresses[:3], strict=True))
         self._peers = dict(zip(self._listen, addresses[3:], strict=True))
@@ -119,7 +120,7 @@ class Deployment:
 def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
     if not is_in_git_history(request.param):
         pytest.skip(f"the git history of this checkout does not include release {request.param}")
-    site = Deployment(tmp_path, unpack(request.param, tmp_path))
+    site = Deployment(tmp_path, request.param)
     yield site
     site.kill()
 
@@ -218,12 +219,12 @@ def install_everywhere(site: Deployment, count: Variable[int], *, is_old: bool) 
         target = count.get() + 20
         assert eventually(lambda target=target: count.get() >= target, 60)
     releases = [status["version"] for status in admin.statuses().values()]
-    assert releases == ["0.7.0" if is_old else __version__] * 3
+    assert releases == [site.old_release if is_old else __version__] * 3
     assert eventually(lambda: admin.verify().same == ("r1", "r2", "r3"), 60)
 
 
-@pytest.mark.parametrize("site", ["0.7.0"], indirect=True)
-def test_loaded_cluster_upgrades_from_0_7_0_and_rolls_back(site: Deployment) -> None:
+@pytest.mark.parametrize("site", ["0.7.0", "0.8.0"], indirect=True)
+def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
     for name in ("r1", "r2", "r3"):
         site.start(name, is_old=True)
     assert eventually(site.is_healthy, 30)
