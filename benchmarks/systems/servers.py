@@ -1,10 +1,16 @@
-"""Runs any system's server processes on loopback, with free ports and a temporary directory."""
+"""Runs any system's server processes on loopback, with free ports and a temporary directory.
+
+Invariants:
+  1. Each server has its own process session, like the replicas of a `LocalCluster`. Linux shares CPU time by
+     session, so a server in the load generators' session would get a different share.
+  2. No server outlives the benchmark, although Ctrl-C does not reach another session: a `Lifeline` kills the
+     servers even if the benchmark is killed.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import socket
 import subprocess
 import tempfile
@@ -13,6 +19,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Final, TypeVar
+
+from raftcoord.local.lifeline import Lifeline
 
 HOST: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 60.0
@@ -60,6 +68,7 @@ class Servers:
         self.address = ""
         self.folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=folder))
         self._name = name
+        self._lifeline = Lifeline(self.folder)
         self._processes: list[subprocess.Popen[bytes]] = []
         self._commands: list[tuple[tuple[str | Path, ...], Mapping[str, str] | None]] = []
 
@@ -75,13 +84,14 @@ class Servers:
         self._commands.append((command, environment))
         with (self.folder / f"{len(self._processes)}.log").open("wb") as log:
             self._processes.append(
-                subprocess.Popen(
-                    command,
+                self._lifeline.start(
+                    [str(part) for part in command],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
                     cwd=self.folder,
                     env={**os.environ, **(environment or {})},
+                    start_new_session=True,
                 )
             )
 
@@ -91,6 +101,7 @@ class Servers:
             process.kill()
         for process in self._processes:
             process.wait()
+            self._lifeline.forget(process.pid)
 
     def restart(self) -> None:
         """Start the servers again after `kill`, with the same commands and files."""
@@ -119,4 +130,4 @@ class Servers:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.kill()  # the data is discarded anyway, and a graceful shutdown takes seconds
-        shutil.rmtree(self.folder, ignore_errors=True)
+        self._lifeline.close()  # deletes the directory
