@@ -1,4 +1,4 @@
-"""Failover beside etcd, for a leader that is shut down (SIGTERM), killed (SIGKILL) or frozen (SIGSTOP).
+"""Failover beside etcd and NATS, for a leader that is shut down (SIGTERM), killed or frozen (SIGSTOP).
 
 A frozen process closes no connection, so it stands in for a lost machine. Each fault gets a new cluster, and
 the systems alternate. A writer writes continuously. A consumer is already blocked when the fault occurs, and
@@ -9,8 +9,10 @@ Invariants:
      slowest group counts.
   2. etcd gets its best case. Its writers try the next member after 100 ms. It has no blocking dequeue, so its
      consumer is a watch on a follower, which never has to reconnect.
-  3. A client that does not recover within the timeout counts as infinitely slow.
-  4. The benchmark fails if raftcoord has lost the last acknowledged write.
+  3. So does NATS. Its clients are connected to a follower, and retry after 100 ms. Its consumer pulls from a
+     work queue.
+  4. A client that does not recover within the timeout counts as infinitely slow.
+  5. The benchmark fails if raftcoord has lost the last acknowledged write.
 """
 
 from __future__ import annotations
@@ -25,21 +27,23 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import uvloop
 
 from benchmarks.harness.figures import OWN, Figure, Series
 from benchmarks.harness.writer import SETTLE_S, Writer, longest_pause_s
-from benchmarks.systems.etcd import EtcdDriver
+from benchmarks.systems import nats_server
+from benchmarks.systems.etcd import ATTEMPT_S, EtcdDriver
 from benchmarks.systems.system import Step, System
-from benchmarks.systems.zones import Zones, in_zones
+from benchmarks.systems.zones import Zones
 from raftcoord import aio
 
 SECTION: Final = "failover"
 FAULTS: Final = {"shut down": signal.SIGTERM, "killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 ROLES: Final = ("writer's pause", "blocked consumer's wait")
 VALUE: Final = b"x" * 256
+NATS_RETRY_S: Final = 0.002  # without a leader, a request can fail at once
 
 
 class _Clients(NamedTuple):
@@ -79,6 +83,33 @@ async def _etcd_clients(stack: contextlib.AsyncExitStack, address: str) -> _Clie
     return _Clients(write, await producer.prepare("failover", "items", VALUE), consume)
 
 
+async def _nats_clients(stack: contextlib.AsyncExitStack, address: str) -> _Clients:
+    from nats.errors import Error
+
+    follower = address.rpartition(",")[2]
+    writer, producer, consumer = [
+        (await stack.enter_async_context(await nats_server.connect(follower))).jetstream(timeout=ATTEMPT_S)
+        for _ in range(3)
+    ]
+
+    async def retry(step: Step) -> Any:
+        while True:
+            with contextlib.suppress(Error, TimeoutError):
+                return await step()
+            await asyncio.sleep(NATS_RETRY_S)
+
+    bucket = await retry(partial(writer.key_value, nats_server.BUCKET))
+    items = await consumer.pull_subscribe_bind(nats_server.CONSUMER, nats_server.QUEUE)
+    return _Clients(
+        write=partial(retry, partial(bucket.put, "written", VALUE)),
+        produce=partial(retry, partial(producer.publish, nats_server.QUEUE, VALUE)),
+        consume=partial(retry, partial(items.fetch, timeout=ATTEMPT_S)),
+    )
+
+
+_OTHERS: Final = {"etcd": _etcd_clients, "nats": _nats_clients}
+
+
 async def _write_through(write: Step, fault: asyncio.Future[float]) -> float:
     """Return the longest pause until a write that began well after the fault is acknowledged."""
     answered_at = [time.perf_counter()]
@@ -110,7 +141,7 @@ async def _one_fault(
         if name == OWN:
             groups = [await _raftcoord_clients(stack, cluster.address, ttl) for ttl in ttls]
         else:
-            groups = [await _etcd_clients(stack, cluster.address)]
+            groups = [await _OTHERS[name](stack, cluster.address)]
         tasks = [
             asyncio.create_task(role)
             for clients in groups
@@ -142,12 +173,12 @@ def measure(
     folder: Path,
     say: Callable[[str], None],
 ) -> list[Figure]:
-    """Run each fault `rounds` times on raftcoord, and on etcd if it is in `systems`."""
+    """Run each fault `rounds` times on raftcoord, and on etcd and NATS if they are in `systems`."""
     found: dict[str, dict[str, list[float]]] = {}
-    compared = [system for system in systems if system.name in (OWN, "etcd")]
+    compared = [system for system in systems if system.name in (OWN, *_OTHERS)]
     for number, fault, system in itertools.product(range(rounds), FAULTS, compared):
-        assert system.members is not None
-        with in_zones(system.name, system.members, folder) as cluster:
+        with system.start(folder) as cluster:
+            assert isinstance(cluster, Zones)
             times_ms = uvloop.run(_one_fault(system.name, cluster, FAULTS[fault], ttls, timeout_s))
         shown = " ".join(f"{each:.0f}" for each in times_ms)
         say(f"round {number + 1}/{rounds} {system.name}, leader {fault}: {shown} ms")

@@ -1,31 +1,39 @@
-"""`python -m benchmarks.tasks.queues`: producers and consumers, beside a RabbitMQ quorum queue.
+"""`python -m benchmarks.tasks.queues`: producers and consumers, beside RabbitMQ and NATS JetStream.
 
 Invariants:
-  1. Every client is a blocking client in its own process, connected to the leader.
+  1. Every client has its own process, is connected to the leader, and makes one call at a time. It is a
+     blocking client, except for nats-py, which needs an event loop.
   2. The systems take turns, and no consumer empties its queue.
+  3. A NATS consumer waits for the confirmation of an acknowledgment only where raftcoord's consumer does.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
+import math
 import multiprocessing
 import signal
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from itertools import islice
+from functools import partial
 from pathlib import Path
 from threading import Barrier
 from typing import Any, Final, NamedTuple, TypeAlias
+
+import uvloop
 
 from benchmarks import page
 from benchmarks.harness import report
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series
-from benchmarks.systems import rabbitmq
+from benchmarks.systems import nats_server, rabbitmq
+from benchmarks.systems.nats_server import NATS, NATS_LAZY
 from raftcoord import Client, Queue
 
 SECTION: Final = "work-queues"
@@ -36,6 +44,8 @@ _WARMUP_STEPS: Final = 20
 _START_TIMEOUT_S: Final = 120.0
 
 Steps: TypeAlias = Generator[None, None, None]  # yields once per job
+# Given a job limit and a deadline, runs jobs until it reaches either, and returns their number.
+Run: TypeAlias = Callable[[int, float], int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +54,7 @@ class Workload:
 
     Attributes:
         claims: the arguments of `Queue.claims`, or None for a producer.
-        acknowledged_together: the jobs per acknowledgment on RabbitMQ.
+        acknowledged_together: the jobs per acknowledgment on RabbitMQ. A NATS work queue allows only one.
     """
 
     title: str
@@ -71,7 +81,23 @@ class Broker(NamedTuple):
 
     address: str
     fill: Callable[[str, int], None]
-    steps: Callable[[str, Workload], Steps]
+    client: Callable[[str, Workload], AbstractContextManager[Run]]
+    has_cumulative_acks: bool = True
+
+
+@contextlib.contextmanager
+def _blocking_client(
+    make_steps: Callable[[str, Workload], Steps], address: str, workload: Workload
+) -> Iterator[Run]:
+    def run(jobs_max: int, deadline: float) -> int:
+        jobs = 0
+        while jobs < jobs_max and time.perf_counter() < deadline:
+            next(steps)
+            jobs += 1
+        return jobs
+
+    with contextlib.closing(make_steps(address, workload)) as steps:
+        yield run
 
 
 def _fill_raftcoord(address: str, items: int) -> None:
@@ -116,17 +142,65 @@ def _rabbitmq_steps(address: str, workload: Workload) -> Steps:
             yield
 
 
+def _fill_nats(address: str, items: int) -> None:
+    async def fill() -> None:
+        async with await nats_server.connect(address) as connection:
+            jetstream = connection.jetstream(timeout=nats_server.TIMEOUT_S)
+            consumer = await jetstream.consumer_info(nats_server.QUEUE, nats_server.CONSUMER)
+            for _ in range(consumer.num_pending, items, _FILL_ITEMS):
+                puts = [await jetstream.publish_async(nats_server.QUEUE, _VALUE) for _ in range(_FILL_ITEMS)]
+                await asyncio.wait_for(asyncio.gather(*puts), nats_server.TIMEOUT_S)
+
+    uvloop.run(fill())
+
+
+@contextlib.contextmanager
+def _nats_client(address: str, workload: Workload) -> Iterator[Run]:
+    fetched: list[Any] = []
+
+    async def consume(*, is_confirmed: bool) -> None:
+        if not fetched:
+            fetched.extend(reversed(await queue.fetch(workload.prefetch, nats_server.TIMEOUT_S)))
+        job = fetched.pop()
+        assert job.data == _VALUE
+        await (job.ack_sync(nats_server.TIMEOUT_S) if is_confirmed else job.ack())
+
+    async def run(jobs_max: int, deadline: float) -> int:
+        jobs = 0
+        while jobs < jobs_max and time.perf_counter() < deadline:
+            if workload.claims is None:
+                await jetstream.publish(nats_server.QUEUE, _VALUE)
+            else:
+                await consume(is_confirmed=not workload.claims)
+            jobs += 1
+        return jobs
+
+    async def finish() -> None:
+        """Acknowledge the fetched jobs, and wait for the server, so that it is idle in the next turn."""
+        while len(fetched) > 1:
+            await consume(is_confirmed=False)
+        await consume(is_confirmed=True)
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        connection = runner.run(nats_server.connect(address))
+        jetstream = connection.jetstream(timeout=nats_server.TIMEOUT_S)
+        queue = runner.run(jetstream.pull_subscribe_bind(nats_server.CONSUMER, nats_server.QUEUE))
+        yield lambda jobs_max, deadline: runner.run(run(jobs_max, deadline))
+        if workload.claims is not None:
+            runner.run(finish())
+        runner.run(connection.close())
+
+
 def _work(
     broker: Broker, workload: Workload, barrier: Barrier, seconds: float, jobs_max: int
 ) -> tuple[int, float]:
     """Run one client. Return the jobs that it finished, and the time that they took."""
-    with contextlib.closing(broker.steps(broker.address, workload)) as steps:
-        list(islice(steps, _WARMUP_STEPS))
+    with broker.client(broker.address, workload) as run:
+        run(_WARMUP_STEPS, math.inf)
         barrier.wait(_START_TIMEOUT_S)
-        started, jobs = time.perf_counter(), 0
-        while (elapsed_s := time.perf_counter() - started) < seconds and jobs < jobs_max:
-            next(steps)
-            jobs += 1
+        started = time.perf_counter()
+        jobs = run(jobs_max, started + seconds)
+        elapsed_s = time.perf_counter() - started
         barrier.wait(_START_TIMEOUT_S)  # closing would slow the other clients down
     return jobs, elapsed_s
 
@@ -134,6 +208,8 @@ def _work(
 def _compare(
     brokers: dict[str, Broker], workload: Workload, processes: int, options: argparse.Namespace
 ) -> Figure:
+    if workload.acknowledged_together > 1:
+        brokers = {name: broker for name, broker in brokers.items() if broker.has_cumulative_acks}
     rates: dict[str, list[float]] = {name: [] for name in brokers}
     backlog = options.jobs + processes * (_WARMUP_STEPS + 2 * workload.prefetch)
     context = multiprocessing.get_context("spawn")
@@ -156,22 +232,39 @@ def _compare(
 
 
 @contextlib.contextmanager
-def _brokers(folder: Path, *, is_alone: bool) -> Iterator[tuple[dict[str, Broker], list[str]]]:
-    """Start the systems. Yield them by name, and their versions."""
-    with raftcoord_cluster(folder) as cluster:
-        own = {OWN: Broker(cluster.address, _fill_raftcoord, _raftcoord_steps)}
-        if is_alone:
-            yield own, []
-            return
-        with rabbitmq.run_rabbitmq(folder, _QUEUE) as (address, version):
-            other = Broker(address, _fill_rabbitmq, _rabbitmq_steps)
-            yield own | {"RabbitMQ": other}, [f"RabbitMQ {version}"]
+def _brokers(folder: Path, others: Sequence[str]) -> Iterator[tuple[dict[str, Broker], list[str]]]:
+    """Start raftcoord and the other systems. Yield them by name, and their versions."""
+    with contextlib.ExitStack() as stack:
+        address = stack.enter_context(raftcoord_cluster(folder)).address
+        brokers = {OWN: Broker(address, _fill_raftcoord, partial(_blocking_client, _raftcoord_steps))}
+        versions = []
+        if "RabbitMQ" in others:
+            address, version = stack.enter_context(rabbitmq.run_rabbitmq(folder, _QUEUE))
+            brokers["RabbitMQ"] = Broker(address, _fill_rabbitmq, partial(_blocking_client, _rabbitmq_steps))
+            versions.append(f"RabbitMQ {version}")
+        if "NATS" in others:
+            for system in NATS, NATS_LAZY:
+                address = stack.enter_context(system.start(folder)).address
+                brokers[system.name] = Broker(address, _fill_nats, _nats_client, has_cumulative_acks=False)
+            versions.append(f"{NATS.name} {NATS.version()}")
+        yield brokers, versions
+
+
+def _installed_others() -> Iterator[str]:
+    for name, is_installed, package in (
+        ("RabbitMQ", rabbitmq.is_installed(), rabbitmq.PACKAGE),
+        ("NATS", NATS.version() is not None, NATS.package),
+    ):
+        if is_installed:
+            yield name
+        else:
+            print(f"Skipping {name}, which is not installed. To install it: {package}")
 
 
 def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.tasks.queues",
-        description="Benchmark a queue's producers and consumers, beside RabbitMQ if it is installed.",
+        description="Benchmark a queue's producers and consumers, beside RabbitMQ and NATS if installed.",
         formatter_class=argparse.ArgumentDefaultsHelpFormatter,
     )
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="workloads")
@@ -185,18 +278,16 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if min(options.rounds, options.seconds, options.jobs) <= 0:
         parser.error("--rounds, --seconds and --jobs must be positive")
-    if not options.alone and not rabbitmq.is_installed():
-        print(f"Skipping RabbitMQ, which is not installed. To install it: {rabbitmq.PACKAGE}")
-        options.alone = True
-    if options.alone and options.page:
-        parser.error("--page needs RabbitMQ")
+    options.others = [] if options.alone else list(_installed_others())
+    if options.page and options.others != ["RabbitMQ", "NATS"]:
+        parser.error("--page needs RabbitMQ and NATS")
     return options
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     options, figures = _arguments(arguments), []
     options.data_dir.mkdir(parents=True, exist_ok=True)
-    with _brokers(options.data_dir.resolve(), is_alone=options.alone) as (brokers, versions):
+    with _brokers(options.data_dir.resolve(), options.others) as (brokers, versions):
         for workload in (WORKLOADS[name] for name in options.only):
             for processes in workload.processes:
                 figures.append(_compare(brokers, workload, processes, options))

@@ -1,4 +1,4 @@
-"""The work queue benchmark, at a small size on real servers. It includes RabbitMQ where that is installed."""
+"""The work queue benchmark, at a small size on real servers. It includes the installed peers."""
 
 import sys
 
@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks import page
 from benchmarks.systems import rabbitmq
+from benchmarks.systems.nats_server import NATS
 from benchmarks.tasks import queues
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")]
@@ -14,8 +15,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 def test_queue_benchmark_refills_the_queue_and_reports_each_round(tmp_path):
     result = tmp_path / "result.json"
     sizes = ["--rounds=2", "--seconds=0.2", "--jobs=1000"]
-    queues.main(["--only=cumulative", *sizes, f"--data-dir={tmp_path}", f"--json={result}"])
-    _, (figure,) = page.read([result])[queues.SECTION]
-    assert list(figure.others) == ["RabbitMQ"] * rabbitmq.is_installed()
-    assert all(len(series.values) == 2 and min(series.values) > 0 for series in figure.systems.values())
+    queues.main(["--only", "prefetch", "cumulative", *sizes, f"--data-dir={tmp_path}", f"--json={result}"])
+    _, (figure, _, cumulative) = page.read([result])[queues.SECTION]
+    assert list(cumulative.others) == ["RabbitMQ"] * rabbitmq.is_installed()
+    assert list(figure.others) == [*cumulative.others, *["nats", "nats-lazy"] * bool(NATS.version())]
+    rounds = [series.values for each in (figure, cumulative) for series in each.systems.values()]
+    assert all(len(values) == 2 and min(values) > 0 for values in rounds)
     assert list(tmp_path.iterdir()) == [result]

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 
 
 def test_stored_keys_benchmark_reports_each_restart_and_each_server(tmp_path: Path) -> None:
-    compared = [ETCD] if ETCD.version() else []  # etcd comes with the `bench` extra
+    compared = [ETCD] if ETCD.version() else []
     restart, memory = stored_keys.measure(
         [RAFTCOORD, BLOCKING, *compared], keys=101, restarts=2, folder=tmp_path, say=print
     )

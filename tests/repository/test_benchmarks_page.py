@@ -99,6 +99,28 @@ def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copi
     assert "| a read | 4 ms | 2 ms | 2.00 (0.50–3.00) |" in text_of(copies)
 
 
+def test_benchmarks_page_leaves_cell_of_unmeasured_system_empty(tmp_path: Path, copies: list[Path]) -> None:
+    others = {"RabbitMQ": Series(values=(2,)), "nats": Series(values=(3,))}
+    both = Figure(name="both", unit="/s", section="work-queues", values=(1,), others=others)
+    one = replace(both, name="one", others={"nats": others["nats"]})
+    page.write([saved(tmp_path / "a", 1, both, one)], copies)
+    text = text_of(copies)
+    assert "| median | raftcoord | RabbitMQ | NATS | ratio to RabbitMQ (range) |" in text
+    assert "| both | 1/s | 2/s | 3/s | 0.50 (0.50–0.50) |\n| one | 1/s |  | 3/s |  |" in text
+
+
+def test_benchmarks_page_shows_nats_variants_only_in_their_table(tmp_path: Path, copies: list[Path]) -> None:
+    names = ("etcd", "nats", "nats-raw", "nats-lazy")
+    others = {name: Series(values=(value,)) for value, name in enumerate(names, start=2)}
+    sections, _ = page.PARTS["side-by-side"]
+    figures = [Figure(name=each, unit="/s", section=each, values=(1,), others=others) for each in sections]
+    page.write([saved(tmp_path / "a", 1, *figures)], copies)
+    parts = {part["name"]: part[0] for part in page.PART.finditer(text_of(copies))}
+    assert "| sets | 1/s | 2/s | 3/s |\n" in parts["side-by-side"]
+    assert "| sets | 1/s | 3/s | 4/s | 5/s |\n" in parts["nats"]
+    assert "etcd" not in parts["nats"]
+
+
 def test_benchmarks_page_plot_link_resolves() -> None:
     assert f"]({page.PLOT})" in page.PAGE.read_text("utf-8")
     assert (page.PAGE.parent / page.PLOT).is_file()
