@@ -40,9 +40,7 @@ class MembershipLog:
         newest: the last configuration in the log, as of the last `refresh`.
         index: the log index of `newest`; 0 if it comes from the snapshot or from bootstrap.
         latest: the configuration that the replica acts on: `newest` as of the last `publish_latest`.
-        committed: the configuration at the commit index, as of the last `publish_committed`. Only an
-            approval in this configuration lets a replica with an empty data directory join.
-        removed: the identities whose removal is in `committed` (invariant 3).
+        removed: the identities whose removal was committed at the last `publish_removed` (invariant 3).
     """
 
     def __init__(
@@ -56,20 +54,23 @@ class MembershipLog:
         self.index = 0
         self.newest = self._base
         self.latest = initial_members
-        self.committed = Membership()
         self.removed: frozenset[str] = frozenset()
         self.refresh()
 
     def __repr__(self) -> str:
         return f"<MembershipLog index={self.index} voters={self.newest.voters}>"
 
+    @property
+    def committed(self) -> Membership:
+        """The configuration at the commit index. Only an approval in it lets an empty replica join."""
+        return self.at(self._journal.commit_index)
+
     def publish_latest(self) -> None:
         """Update `latest`. The caller must reconfigure elections and replication in the same step."""
         self.latest = self.newest
 
-    def publish_committed(self) -> None:
-        """Update `committed` and `removed`. The caller must notify connected replicas that were removed."""
-        self.committed = self.at(self._journal.commit_index)
+    def publish_removed(self) -> None:
+        """Update `removed`. The caller must notify connected replicas that were removed."""
         self.removed = frozenset(former.identity for former in self.committed.removed)
 
     def at(self, index: int) -> Membership:

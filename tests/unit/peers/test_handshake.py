@@ -12,6 +12,7 @@ from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import initial_membership, replace_member
+from raftcoord.members.membership_log import encode_membership_entry
 from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
 from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, PeerRejected, parse_hello
 from raftcoord.protocol.frames import FrameError
@@ -94,12 +95,20 @@ def test_joiner_is_admitted_only_once_its_approval_is_committed() -> None:
     member, joiner = cluster()["a"], Side("b", seed="wiped", joins=True)
     joiner.handshake.address_book.own_address = "b:7401"
     log = member.membership_log
-    log.committed = member.bootstrap.initial_members
-    log.latest = replace_member(log.committed, name="b", address="b:7401")
-    with pytest.raises(PeerRejected, match="not committed yet"):
+    log.set_initial_members(member.bootstrap.initial_members)
+    journal = log._journal
+    journal.commit_index = journal.append(encode_membership_entry(log.newest))
+    approved = replace_member(log.newest, name="b", address="b:7401")
+    # The second approval has the same name and address, but the first one's commit does not count for it.
+    again = replace(approved, expected=(replace(approved.expected[0], replaces="b~00000000"),))
+    for membership in (approved, again):
+        index = journal.append(encode_membership_entry(membership))
+        log.refresh()
+        log.publish_latest()
+        with pytest.raises(PeerRejected, match="not committed yet"):
+            member.handshake.check_hello(joiner.hello("a"))
+        journal.commit_index = index
         member.handshake.check_hello(joiner.hello("a"))
-    log.committed = log.latest
-    member.handshake.check_hello(joiner.hello("a"))
 
 
 def test_bootstrap_completes_once_all_identities_are_known() -> None:
