@@ -5,6 +5,7 @@ show counts as the true time, so setting them all moves it in either direction.
 
 Checked invariants:
   1. No scheduled run is enqueued before its time, and no reminder becomes ready before its delay has passed.
+     A run that was due when it was proposed is not early, even if the clocks are set back before it commits.
   2. No run is enqueued twice.
   3. Once faults have healed, no run and no delayed item is overdue by more than `LATE_MS`, however long the
      cluster was idle or down before.
@@ -46,6 +47,8 @@ class PunctualityChecker:
         self._due_by_ms: dict[Item, int] = {}  # by delayed item: the time of its commit plus its delay
         self._runs = set[tuple[str, int]]()  # every run that was enqueued: schedule, due time
         self._healed_ms: int | None = None
+        self._log_end = 0, 0  # the latest leader's term and last index
+        self._proposed_ms: dict[int, int] = {}  # by log index
 
     @classmethod
     def for_settings(
@@ -57,15 +60,23 @@ class PunctualityChecker:
     def __repr__(self) -> str:
         return f"<PunctualityChecker delayed={len(self._due_by_ms)} runs={len(self._runs)}>"
 
-    def on_applied(self, machine: Machine) -> None:
+    def on_leader_log(self, term: int, last_index: int) -> None:
+        """Record the time of the entries that a leader has appended since the last call."""
+        known_term, known_index = self._log_end
+        if term == known_term:
+            self._proposed_ms |= dict.fromkeys(range(known_index + 1, last_index + 1), self._now_ms())
+        self._log_end = max(self._log_end, (term, last_index))
+
+    def on_applied(self, index: int, machine: Machine) -> None:
         """Check invariants 1 and 2 after a replica has applied an entry."""
         now_ms = self._now_ms()
         runs = [(item["schedule"], round(item["due"].timestamp() * 1000)) for item in _ready(machine, DUE)]
         if len(set(runs)) < len(runs):
             raise Violation("on time", f"a run is enqueued twice: {sorted(runs)}")
+        latest_ms = max(now_ms, self._proposed_ms.get(index, now_ms))
         for name, due_ms in runs:
-            if (name, due_ms) not in self._runs and due_ms > now_ms + self._error_ms:
-                raise Violation("on time", f"a run of {name} is {due_ms - now_ms} ms early")
+            if (name, due_ms) not in self._runs and due_ms > latest_ms + self._error_ms:
+                raise Violation("on time", f"a run of {name} is {due_ms - latest_ms} ms early")
         self._runs.update(runs)
         for due_ms in _ready(machine, REMINDERS):
             if due_ms > now_ms + _DELAY_EARLY_MS:
