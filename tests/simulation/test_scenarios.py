@@ -57,6 +57,11 @@ def test_scenario_json_round_trips(scenarios: list[Scenario]) -> None:
         assert b"\n  " in text  # indented for readability
 
 
+def test_scenario_saved_with_a_removed_setting_still_loads() -> None:
+    saved_by_0_8_0 = b'{"seed": 1, "settings": {"is_saturated": true, "has_http": true}, "clients": []}'
+    assert decode(saved_by_0_8_0).settings == Settings(has_http=True)
+
+
 @pytest.mark.parametrize(
     "text",
     [
