@@ -20,6 +20,7 @@ from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
+from raftcoord.protocol.values import VERSION_MARKER
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, PeerStatus
 from raftcoord.raft.reports import RawReports
@@ -166,6 +167,18 @@ async def test_upgrade_raises_cluster_version_supported_by_all_replicas(tmp_path
         await until(lambda: all(server._machine.version == NEXT.max_version for server in servers))
         status = follower.status()
         assert (status["cluster_version"], status["cluster_version_max"]) == (NEXT.max_version,) * 2
+
+
+async def test_value_that_needs_a_later_cluster_version_is_not_logged(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        client = await RawClient.with_session(server)
+        current, later = (bytes([VERSION_MARKER, version]) + VALUE for version in (THIS, THIS + 1))
+        assert (await client.ask([1, 0, variable.Set(NAME, current)]))[1] == Code.OK
+        await until(lambda: server.frontend.batcher.is_at_rest)
+        index = server.status()["commit_index"]
+        _, code, text = await client.ask([2, 1, variable.Set(NAME, later)])
+        assert (code, server.status()["commit_index"]) == (Code.UPGRADE_NEEDED, index)
+        assert f"a value of this type needs cluster version {THIS + 1}" in text
 
 
 @pytest.mark.parametrize("request_", [("upgrade", True), ("verify",)])
