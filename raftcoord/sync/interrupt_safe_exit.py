@@ -9,6 +9,8 @@ Invariants:
      grant. No Python code runs in between, so this cannot be interrupted.
   2. Exiting a block releases the grant that entering it acquired, even if another thread runs the exit.
   3. Only a `with` statement arms this. Other lookups of `__exit__`, such as a debugger's, release nothing.
+  4. The loop thread checks for the grant after the thread's earlier calls have taken their first step, and
+     before its later calls do. Otherwise it could mistake the next block's grant for this one's.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftcoord.client import green
 from raftcoord.client.background import start_background
-from raftcoord.client.call_owner import on_behalf_of, set_caller
+from raftcoord.client.call_owner import set_caller
 from raftcoord.client.logs import get_logger, warn_changed
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
@@ -67,14 +69,37 @@ _Exit: TypeAlias = Callable[
 
 
 class _ExitFinalizer(weakref.ref[Any]):
-    """A weak reference to the bound `__exit__`. It is called on the loop thread once the referent is
-    dropped.
+    """A weak reference to the bound `__exit__`. Once the referent is dropped, its callback passes it to the
+    loop thread, either as a queued call or as a plain callback.
     """
 
-    release: Callable[[], object] = bool  # a no-op until the block is about to start
+    start: Callable[[], object] = bool  # a no-op until the block is about to start
 
     def __call__(self) -> None:
-        self.release()
+        self.start()
+
+
+class _Cleanup:
+    """A queued call that releases the grant of an interrupted block, if the block still holds it."""
+
+    __slots__ = ("_block", "_context", "_owner", "_still_holds")
+
+    def __init__(self, block: _Block, owner: threading.Thread) -> None:
+        self._block, self._owner = block, owner
+        self._still_holds = block._still_holds()
+        self._context = contextvars.copy_context()
+
+    def start(self) -> None:
+        start_background(self._run(), context=self._context)  # the client keeps the task alive
+
+    async def _run(self) -> None:
+        set_caller(self._owner)
+        while self._still_holds() and not is_exiting():
+            if not any(call.caller is self._owner for call in loop_thread().cancelled):
+                interrupt = asyncio.CancelledError()
+                await self._block._entered().__aexit__(type(interrupt), interrupt, None)
+                return
+            await asyncio.sleep(0)  # the cancelled call may still release the grant
 
 
 class interrupt_safe_exit:  # noqa: N801  # a decorator
@@ -91,15 +116,17 @@ class interrupt_safe_exit:  # noqa: N801  # a decorator
         try:
             if not _is_with(sys._getframe(1)):
                 return MethodType(self._method, block)
-            owner = green.current_thread()
+            owner, thread = green.current_thread(), loop_thread()
             end = functools.partial(self._exit, finalizers, block, owner)
-            finalizer = _ExitFinalizer(end, loop_thread().loop.call_soon_threadsafe)
-            finalizer.release = functools.partial(_release_abandoned, block, block._still_holds(), owner)
-            finalizers.append(finalizer)
+            waker = _ExitFinalizer(end, thread.loop.call_soon_threadsafe)
+            waker.start = thread.start_calls
+            check = _ExitFinalizer(end, thread.enqueue_without_waking)  # the newer callback runs first
+            finalizers += waker, check
+            check.start = _Cleanup(block, owner).start  # last: an interrupt's traceback would keep `end`
         except BaseException:  # `with lock.acquire(timeout=1)` holds the lock before the block starts
-            if not finalizers:
-                still_holds, owner = block._still_holds(), green.current_thread()
-                loop_thread().loop.call_soon_threadsafe(_release_abandoned, block, still_holds, owner)
+            thread = loop_thread()
+            thread.enqueue_without_waking(_Cleanup(block, green.current_thread()))
+            thread.loop.call_soon_threadsafe(thread.start_calls)
             raise
         return end
 
@@ -110,7 +137,7 @@ class interrupt_safe_exit:  # noqa: N801  # a decorator
             self._method(block, *error)
         else:  # FastAPI, for example, enters and exits a generator dependency on different threads
             contextvars.copy_context().run(self._exit_as, owner, block, *error)
-        finalizers.clear()  # dropping the weak reference disarms it
+        finalizers.clear()  # dropping the weak references disarms them
 
     def _exit_as(self, owner: threading.Thread, block: _Block, *error: Any) -> None:
         set_caller(owner)  # runs in a copied context, so an interrupt cannot leak the owner into this thread
@@ -142,17 +169,6 @@ def _warn_if_fenced(entered: object) -> None:
 def _is_with(frame: FrameType) -> bool:
     """Whether `frame` is entering a `with` block, rather than just reading an attribute."""
     return not opname[frame.f_code.co_code[frame.f_lasti]].startswith(_ATTRIBUTE_OPCODES)
-
-
-def _release_abandoned(block: _Block, still_holds: Callable[[], bool], owner: threading.Thread) -> None:
-    # a cancelled call may still release the grant
-    if any(call.caller is owner for call in loop_thread().cancelled):
-        asyncio.get_running_loop().call_soon(_release_abandoned, block, still_holds, owner)
-    elif still_holds() and not is_exiting():
-        interrupt = asyncio.CancelledError()
-        with on_behalf_of(owner):
-            exit_call = block._entered().__aexit__(type(interrupt), interrupt, None)
-            start_background(exit_call)  # the client keeps it alive
 
 
 def _check_opcodes() -> None:

@@ -56,6 +56,51 @@ def test_interrupt_at_with_block_exit_still_releases_everything(cluster: LocalCl
     assert (run.stdout, run.stderr) == ("interrupted\ninterrupted\nTrue\nTrue\n0\n", "")
 
 
+NEXT_BLOCK = """
+import asyncio, contextlib, os, signal, sys, time
+import raftcoord
+from raftcoord.client.lease_handle import LeaseHandle
+from raftcoord.sync.loop_thread import loop_thread
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+client = raftcoord.Client(sys.argv[1])
+kind = sys.argv[2]
+lock = getattr(raftcoord, kind)(name=f"next block of a {kind}")
+
+async def exit_slowly(*arguments, exit=LeaseHandle._exit):  # on a busy machine, the next grant arrives first
+    try:
+        await exit(*arguments)
+    except asyncio.CancelledError:
+        await asyncio.sleep(0.2)
+        raise
+
+def interrupt():  # blocks the event loop thread until the next block has queued its call
+    time.sleep(0.1)
+    os.kill(os.getpid(), signal.SIGINT)
+    time.sleep(0.1)
+
+def stall():  # lets the exit queue its call behind `interrupt`, for the same iteration of the event loop
+    loop_thread().loop.call_soon(interrupt)
+    time.sleep(0.1)
+
+LeaseHandle._exit = exit_slowly
+with lock if kind == "RLock" else contextlib.nullcontext():
+    with contextlib.suppress(KeyboardInterrupt), lock:
+        loop_thread().loop.call_soon_threadsafe(stall)
+        time.sleep(0.02)
+    with lock:
+        time.sleep(0.5)
+    print("released")
+"""
+
+
+@pytest.mark.parametrize("kind", ["Lock", "RLock", "Semaphore"])
+def test_cleanup_after_an_interrupt_leaves_the_next_block_its_grant(cluster: LocalCluster, kind: str) -> None:
+    command = [sys.executable, "-c", NEXT_BLOCK, cluster.address, kind]
+    run = subprocess.run(command, capture_output=True, text=True)
+    assert (run.stdout, run.stderr) == ("released\n", "")
+
+
 # Each signal handler interrupts a call on its own thread.
 HANDLER = """
 import signal, sys, time
