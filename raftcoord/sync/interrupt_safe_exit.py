@@ -82,15 +82,16 @@ class _ExitFinalizer(weakref.ref[Any]):
 class _Cleanup:
     """A queued call that releases the grant of an interrupted block, if the block still holds it."""
 
-    __slots__ = ("_block", "_context", "_owner", "_still_holds")
+    __slots__ = ("_block", "_owner", "_still_holds")
 
     def __init__(self, block: _Block, owner: threading.Thread) -> None:
         self._block, self._owner = block, owner
         self._still_holds = block._still_holds()
-        self._context = contextvars.copy_context()
 
     def start(self) -> None:
-        start_background(self._run(), context=self._context)  # the client keeps the task alive
+        # Not a copy of the block's context, which could keep the generator that contains the block alive.
+        if self._still_holds():
+            start_background(self._run(), context=contextvars.Context())  # the client keeps the task alive
 
     async def _run(self) -> None:
         set_caller(self._owner)

@@ -101,6 +101,35 @@ def test_cleanup_after_an_interrupt_leaves_the_next_block_its_grant(cluster: Loc
     assert (run.stdout, run.stderr) == ("released\n", "")
 
 
+STREAMED_RESPONSE = """
+import contextvars, gc, sys
+import raftcoord
+
+client = raftcoord.Client(sys.argv[1])
+lock, request = raftcoord.Lock("streamed response"), contextvars.ContextVar("request")
+
+def rows():
+    with lock:
+        yield
+
+gc.disable()
+print(lock.locked())
+body = rows()
+token = request.set(body)
+next(body)
+request.reset(token)
+print(lock.locked())
+del body
+print(lock.locked())
+"""
+
+
+def test_generator_in_a_context_variable_releases_its_lock_when_dropped(cluster: LocalCluster) -> None:
+    command = [sys.executable, "-c", STREAMED_RESPONSE, cluster.address]
+    run = subprocess.run(command, capture_output=True, text=True)
+    assert (run.stdout, run.stderr) == ("False\nTrue\nFalse\n", "")
+
+
 # Each signal handler interrupts a call on its own thread.
 HANDLER = """
 import signal, sys, time
