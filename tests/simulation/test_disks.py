@@ -14,6 +14,7 @@ from raftcoord.testing.world.disk import FAILPOINTS, OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.scheduler import seeded_rng
+from raftcoord.testing.world.slowdown import Slowdown
 from tests.simulation.process_helpers import finish, pass_time
 from tests.simulation.simulated_host import Host, fill
 
@@ -39,7 +40,7 @@ class TestLatency:
     def test_slow_disk_factor_multiplies_fsync_latency(self) -> None:
         host = Host(sync_s=0.01)
         file = host.disk.open(PATH, create=True)
-        host.host_disk.slow_factor = 100
+        host.host_disk.slowdown = Slowdown(100)
         assert host.took(file.sync) >= 0.6
         host.host_disk.disarm()
         assert host.took(file.sync) <= 0.28

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.scenarios.scenario import Fault
 from tests.simulation.small_scenarios import fault, open_world, scenario
 
 pytestmark = pytest.mark.slow
@@ -219,4 +220,28 @@ def test_nemesis_heal_undoes_every_fault(world: CheckedWorld) -> None:
         assert not host.io_errors
         assert host.process is not None
         assert not host.process.is_paused
-        assert (host.disk.slow_factor, host.disk.store.capacity_bytes, host.disk._armed) == (1, None, [])
+        assert (host.disk.slowdown, host.disk.store.capacity_bytes, host.disk._armed) == (None, None, [])
+
+
+def _at_healing(world: CheckedWorld, *faults: Fault) -> None:
+    """Inject `faults`, run until the scenario's faults end, and heal them."""
+    for each in faults:
+        world.nemesis.inject(each)
+    world.scheduler.run(world.scenario.heal_ms / 1000)
+    world.nemesis.heal()
+
+
+def test_replica_that_starts_on_slow_disk_runs_at_full_speed_after_healing(world: CheckedWorld) -> None:
+    # A replica opens its data directory in one iteration, whose many fsyncs would take seconds in total.
+    _at_healing(
+        world, fault("slow_disk", "r2", factor=10_000, last_ms=9000), fault("crash", "r2", last_ms=100)
+    )
+    assert world.scheduler.now < world.replicas["r2"].process.busy_until < world.scheduler.now + 0.05
+
+
+def test_backlog_of_slow_links_drains_at_full_speed_after_healing(world: CheckedWorld) -> None:
+    follower = next(host for host in world.replicas.values() if not host.leads)
+    _at_healing(world, fault("slow_links", follower.name, factor=100_000, last_ms=9000))
+    assert not follower.view.engine.has_leader_contact
+    _pass(world, 0.1)
+    assert follower.view.engine.has_leader_contact

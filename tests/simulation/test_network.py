@@ -11,6 +11,7 @@ import pytest
 from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork
 from raftcoord.testing.world.scheduler import seeded_rng
+from raftcoord.testing.world.slowdown import Slowdown
 from tests.simulation.host_pair import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
 
 pytestmark = pytest.mark.slow
@@ -233,12 +234,12 @@ class TestOrder:
     def test_simulated_link_slowdown_affects_one_direction(self) -> None:
         pair = Pair()
         near, far = pair.connected()
-        pair.rules.slow_down([FORTH], 1000)
+        pair.rules.slow_down([FORTH], Slowdown(1000))
         began = pair.scheduler.now
         pair.do("a", near.transport.write, b"slow")
         pair.do("b", far.transport.write, b"quick")
         pair.pass_time(10)
-        pair.rules.slow_down([FORTH], 1)
+        pair.rules.slow_down([FORTH], None)
         assert 1 <= far.times[0] - began <= 2.1
         assert near.times[0] - began <= 0.05
 
@@ -293,14 +294,14 @@ class TestBlocks:
 
 def test_simulated_latency_has_jitter_and_rare_spikes() -> None:
     rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(0.001, bytes_per_s=1000))
-    delays = [rules.delay_s("a", "b") for _ in range(5000)]
+    delays = [rules.delay_s("a", "b", 0) for _ in range(5000)]
     assert 0.001 <= min(delays) < sorted(delays)[4500] <= 0.002
     assert max(delays) > 0.004
-    assert rules.transfer_s("a", "b", 500) == 0.5
-    rules.slow_down([FORTH], 10)
-    assert rules.transfer_s("a", "b", 500) == 5
-    assert rules.transfer_s("b", "a", 500) == 0.5
-    assert min(rules.delay_s("a", "b") for _ in range(100)) >= 0.01
+    assert rules.transfer_s("a", "b", 500, 0) == 0.5
+    rules.slow_down([FORTH], Slowdown(10))
+    assert rules.transfer_s("a", "b", 500, 0) == 5
+    assert rules.transfer_s("b", "a", 500, 0) == 0.5
+    assert min(rules.delay_s("a", "b", 0) for _ in range(100)) >= 0.01
 
 
 def test_simultaneous_simulated_writes_share_bandwidth() -> None:
@@ -313,3 +314,10 @@ def test_simultaneous_simulated_writes_share_bandwidth() -> None:
     assert len(far.data) == 10_000
     assert far.times[-1] - began == pytest.approx(10, abs=0.1)
     assert far.times[0] - began <= 1.1
+
+
+@pytest.mark.parametrize(("start_s", "took_s"), [(0, 10), (10, 10), (15, 5.5), (20, 1), (30, 1)])
+def test_slowdown_stretches_only_the_part_of_a_transfer_before_healing(start_s: float, took_s: float) -> None:
+    rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(0.001, bytes_per_s=1000))
+    rules.slow_down([FORTH], Slowdown(10, healed_s=20))
+    assert rules.transfer_s("a", "b", 1000, start_s) == took_s

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.testing.world.network import RESET_S
+from raftcoord.testing.world.slowdown import Slowdown
 from tests.simulation.host_pair import BACK, FORTH, LATENCY_S, Pair, Recorder
 
 pytestmark = pytest.mark.slow
@@ -71,11 +72,11 @@ class TestClose:
     def test_slow_old_connection_does_not_delay_new_connection(self) -> None:
         pair = Pair()
         old, old_far = pair.connected()
-        pair.rules.slow_down([FORTH], 1000)
+        pair.rules.slow_down([FORTH], Slowdown(1000))
         pair.do("a", old.transport.write, b"slow")
         pair.pass_time(0.01)
         pair.do("a", old.transport.close)
-        pair.rules.slow_down([FORTH], 1)
+        pair.rules.slow_down([FORTH], None)
         near, far = pair.connected()
         pair.do("a", near.transport.write, b"quick")
         pair.pass_time(0.1)

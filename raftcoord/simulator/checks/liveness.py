@@ -100,7 +100,7 @@ class LivenessChecker:
         """Raise `Violation` if an obligation has been outstanding for longer than its bound."""
         for host in self._replicas.values():
             if host.process is not None and host.process.busy_until > now + POLL_INTERVAL_S:
-                # A slow disk operation can keep the replica busy after the fault has ended.
+                # A latency spike of the disk can cause an election, even without a fault.
                 self._elected_s = max(self._elected_s, host.process.busy_until + ELECTION_BOUND_S)
         since, self._since = self._since, {}
         for obligation in self._obligations(now):
@@ -129,7 +129,7 @@ class LivenessChecker:
                 for description in problems
             )
             # A slow disk can exceed the bound, even if only through consecutive syncs.
-            if host.process.busy_until <= now and host.disk.slow_factor == 1:
+            if host.process.busy_until <= now and host.disk.slowdown is None:
                 for path in disk.orphaned_snapshot_files(host.disk.store):
                     description = f"{host.name} has not removed {path}"
                     yield Obligation((host.name, host.incarnation, path), description, PARTIAL_FILE_BOUND_S)
@@ -196,7 +196,7 @@ class LivenessChecker:
         view, process = host.view, host.process
         if view is None or process is None or view.has_failed:
             return
-        if host.disk.slow_factor != 1 or host.disk.is_stalled or process.busy_until > now + POLL_INTERVAL_S:
+        if host.disk.slowdown or host.disk.is_stalled or process.busy_until > now + POLL_INTERVAL_S:
             return  # manual: the window holds while an fsync takes less than 250 ms
         if any(each.path == SYNCED_MARK_PATH for each in host.corruptions):
             return

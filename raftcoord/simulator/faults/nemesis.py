@@ -69,7 +69,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
     """Injects a scenario's faults into a world. `FAULTS` maps each fault kind to its method."""
 
     def __init__(self, world: CheckedWorld, rng: random.Random) -> None:
-        super().__init__(world)
+        super().__init__(world, world.scenario.heal_ms / 1000)
         self.world = self._world = world
         self._rng = rng
         # (moment, sender, nth, action)
@@ -384,8 +384,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
 
     def slow_disk(self, fault: Fault) -> None:
         disk = self._replica(fault.target).disk
-        disk.slow_factor = float(fault.options.get("factor", 50))
-        self.until(fault.last_ms, lambda: setattr(disk, "slow_factor", 1.0))
+        self.slow_down_disk(disk, float(fault.options.get("factor", 50)), fault.last_ms)
 
     def fail_disk(self, fault: Fault) -> None:
         host = self._replica(fault.target)

@@ -103,8 +103,7 @@ class FaultInjector(ActiveFaults):
     def _slow_disk(self, duration_s: float) -> None:
         host = self._leader()
         self._log_event(REPLICAS, f"the disk of {host.name} is slow for {duration_s:.1f} s", True)
-        host.disk.slow_factor = SLOW_DISK
-        self.until(round(duration_s * 1000), lambda: setattr(host.disk, "slow_factor", 1.0))
+        self.slow_down_disk(host.disk, SLOW_DISK, round(duration_s * 1000))
 
 
 _WORKER_INJECTORS: Final[dict[str, Callable[[FaultInjector, ProgramHost, float], None]]] = {

@@ -10,4 +10,5 @@ fixture (`raftcoord/testing/chaos`) and raftcoord's own simulation (`raftcoord/s
     link_rules, interception    latency, partitions and man-in-the-middle attacks
     faulty_disk, disk           a file system that loses unsynced writes; latency and failpoints
     hosts, world, active_faults replica hosts, the assembled world, and temporary faults
+    slowdown                    the duration of work on a slow disk or link
 """

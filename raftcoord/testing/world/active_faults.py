@@ -7,17 +7,25 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from raftcoord.testing.world.disk import HostDisk
 from raftcoord.testing.world.link_rules import Direction
+from raftcoord.testing.world.slowdown import Slowdown
 from raftcoord.testing.world.world import World
 
 
 class ActiveFaults:
-    """Tracks the active faults of a world, and how to undo each."""
+    """Tracks the active faults of a world, and how to undo each.
 
-    def __init__(self, world: World[Any]) -> None:
+    Args:
+        healed_s: the world time at which `heal` will be called, if that is known.
+    """
+
+    def __init__(self, world: World[Any], healed_s: float = math.inf) -> None:
+        self._healed_s = healed_s
         self._scheduler, self._rules = world.scheduler, world.network.rules
         self._undo: dict[int, Callable[[], None]] = {}
         self._count = 0
@@ -52,8 +60,13 @@ class ActiveFaults:
 
     def slow_down(self, directions: list[Direction], factor: float, duration_ms: int) -> None:
         """Multiply latency and transfer time in these directions by `factor` for `duration_ms`."""
-        self._rules.slow_down(directions, factor)
-        self.until(duration_ms, lambda: self._rules.slow_down(directions, 1))
+        self._rules.slow_down(directions, Slowdown(factor, self._healed_s))
+        self.until(duration_ms, lambda: self._rules.slow_down(directions, None))
+
+    def slow_down_disk(self, disk: HostDisk, factor: float, duration_ms: int) -> None:
+        """Multiply the duration of the disk's operations by `factor` for `duration_ms`."""
+        disk.slowdown = Slowdown(factor, self._healed_s)
+        self.until(duration_ms, lambda: setattr(disk, "slowdown", None))
 
 
 def both_directions(some: Iterable[str], others: Iterable[str]) -> list[Direction]:

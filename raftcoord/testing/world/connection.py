@@ -66,8 +66,8 @@ class Stream:
 
     def _put(self, data: bytes, now: float) -> None:
         rules = self._network.rules
-        start = max(self._last_arrival, now + rules.delay_s(*self.direction))
-        self._last_arrival = start + rules.transfer_s(*self.direction, len(data))
+        start = max(self._last_arrival, now + rules.delay_s(*self.direction, now))
+        self._last_arrival = start + rules.transfer_s(*self.direction, len(data), start)
         self._chunks.append((self._last_arrival, data))
         self.pending_bytes += len(data)
         self._arm()
@@ -298,7 +298,8 @@ class SimTransport(asyncio.Transport):
             network.scheduler.after(0.2, self.reset_peer)
             return
         network.forget(self)
-        network.scheduler.after(network.rules.delay_s(self.host, self.peer.host), self.peer.reset)
+        delay_s = network.rules.delay_s(self.host, self.peer.host, network.scheduler.now)
+        network.scheduler.after(delay_s, self.peer.reset)
 
     def reset_soon(self) -> None:
         """Reset the connection after the process has read what has already arrived."""

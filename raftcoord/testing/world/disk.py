@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 from raftcoord.runtime import File
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.process import Process
+from raftcoord.testing.world.slowdown import Slowdown
 
 SYNCS: Final = frozenset({"sync", "sync_directory"})
 OPERATION_S: Final = 3e-6
@@ -98,7 +99,7 @@ class HostDisk:
         self.store.on_done = self._on_done
         self.store.on_write = self._on_write
         self.sync_s, self.snapshot_write_s = sync_s, snapshot_write_s
-        self.slow_factor = 1.0
+        self.slowdown: Slowdown | None = None
         self.is_stalled = False  # urgent work is running that began while the disk was slow
         self.process: Process | None = None
         self.operations = 0
@@ -129,7 +130,7 @@ class HostDisk:
         """Remove all armed failpoints and end all disk faults."""
         self._armed.clear()
         self.store.heal()
-        self.slow_factor = 1.0
+        self.slowdown = None
 
     def _on_write(self, data: bytes, offset: int) -> None:
         if self.process is not None:
@@ -153,7 +154,9 @@ class HostDisk:
                 took_s *= 20
         elif self.snapshot_write_s and kind == "pwrite" and "/snapshots/write-" in path:
             took_s = self.snapshot_write_s
-        process.clock.elapsed_s += min(took_s * self.slow_factor, STALL_S_MAX)
+        if self.slowdown is not None:
+            took_s = self.slowdown.stretch_s(took_s, process.now)
+        process.clock.elapsed_s += min(took_s, STALL_S_MAX)
         self._fire_failpoints(kind, path, after=False)
 
     def _on_done(self, kind: str, path: str) -> None:
@@ -237,7 +240,7 @@ class ProcessDisk:
             finally:
                 took_s, clock.elapsed_s = clock.elapsed_s - before_s, before_s
             if is_urgent:
-                self._host_disk.is_stalled = self._host_disk.slow_factor != 1
+                self._host_disk.is_stalled = self._host_disk.slowdown is not None
             await asyncio.sleep(took_s)
             if is_urgent:
                 self._host_disk.is_stalled = False

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from raftcoord.testing.world.slowdown import Slowdown
+
 Direction = tuple[str, str]  # source host, target host
 
 JITTER_RATIO: Final = 0.5  # the mean jitter, as a fraction of the latency
@@ -37,7 +39,7 @@ class LinkRules:
         self._speed_of = speed_of
         self._speeds: dict[Direction, LinkSpeed] = {}
         self._blocked: dict[Direction, int] = {}
-        self._slow: dict[Direction, float] = {}
+        self._slow: dict[Direction, Slowdown] = {}
         self.on_open: Callable[[Direction], None] = lambda direction: None
 
     def __repr__(self) -> str:
@@ -65,13 +67,13 @@ class LinkRules:
             else:
                 self.on_open(direction)
 
-    def slow_down(self, directions: Iterable[Direction], factor: float) -> None:
-        """Multiply latency and transfer time in these directions by `factor`; 1 restores them."""
+    def slow_down(self, directions: Iterable[Direction], slowdown: Slowdown | None) -> None:
+        """Stretch latency and transfer time in these directions; None restores them."""
         for direction in directions:
-            if factor == 1:
+            if slowdown is None:
                 self._slow.pop(direction, None)
             else:
-                self._slow[direction] = factor
+                self._slow[direction] = slowdown
 
     def set_speed(self, directions: Iterable[Direction], speed: LinkSpeed) -> None:
         """Set the fault-free speed of these directions."""
@@ -83,16 +85,20 @@ class LinkRules:
             speed = self._speeds[direction] = self._speed_of(*direction)
         return speed
 
-    def transfer_s(self, source: str, target: str, size_bytes: int) -> float:
-        """Return the time to transmit `size_bytes` at the link's bandwidth."""
+    def transfer_s(self, source: str, target: str, size_bytes: int, start_s: float) -> float:
+        """Return the time to transmit `size_bytes` at the link's bandwidth, from world time `start_s`."""
         direction = (source, target)
-        return size_bytes / self._speed(direction).bytes_per_s * self._slow.get(direction, 1.0)
+        return self._stretch_s(direction, size_bytes / self._speed(direction).bytes_per_s, start_s)
 
-    def delay_s(self, source: str, target: str) -> float:
-        """Draw a one-way latency, including jitter and occasional spikes."""
+    def delay_s(self, source: str, target: str, start_s: float) -> float:
+        """Draw a one-way latency from world time `start_s`, including jitter and occasional spikes."""
         direction = (source, target)
         rng = self._rng
         delay_s = self._speed(direction).latency_s * (1 + 2 * JITTER_RATIO * rng.random())
         if rng.random() < RARE_DELAY[0]:
             delay_s += rng.random() * RARE_DELAY[1]
-        return delay_s * self._slow.get(direction, 1.0)
+        return self._stretch_s(direction, delay_s, start_s)
+
+    def _stretch_s(self, direction: Direction, usual_s: float, start_s: float) -> float:
+        slowdown = self._slow.get(direction)
+        return usual_s if slowdown is None else slowdown.stretch_s(usual_s, start_s)

@@ -263,7 +263,7 @@ class _ConnectAttempt:
         if rules.is_blocked(self._source, target) or target in self._network.down_hosts:
             self._network.scheduler.at(now + SYN_RETRY_S, self._retry)
             return
-        self._network.scheduler.at(now + rules.delay_s(self._source, target), self._arrive)
+        self._network.scheduler.at(now + rules.delay_s(self._source, target, now), self._arrive)
 
     def _retry(self) -> None:
         if not self._is_abandoned:
@@ -296,7 +296,7 @@ class _ConnectAttempt:
         if network.rules.is_blocked(target, self._source):
             network.scheduler.after(SYN_RETRY_S, self._respond, function)
         else:
-            delay_s = network.rules.delay_s(target, self._source)
+            delay_s = network.rules.delay_s(target, self._source, network.scheduler.now)
             network.scheduler.after(delay_s, self._in_process, function)
 
     def _in_process(self, function: Callable[[], None]) -> None:
