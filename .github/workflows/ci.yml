@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, macos, newcomer, slow, previous, go, typescript, compatible, release, docs, simulate]
+        stage: [lint, test, macos, newcomer, slow, previous, go, typescript, compatible, release, simulate, docs]
     container: # as root on Debian, .ci/run installs what it needs; the image adds git and Node 20
       image: node:20-bookworm
       options: --init --privileged # the partition tests create network namespaces

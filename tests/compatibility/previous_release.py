@@ -62,7 +62,7 @@ def failed_tests(tree: Path, package: Path, arguments: list[str]) -> set[str]:
 def compare(tree: Path, package: Path, tests: list[str], options: list[str], accepted: list[str]) -> int:
     """Run the tests of the release in `tree` on `package`, print a report, and return the exit code."""
     released = (tree / "raftcoord").rename(tree.with_name("released"))
-    shutil.copy(Path(__file__).with_name("sampling.py"), tree)
+    shutil.copy(ROOT / "tests/support/sampling.py", tree)
     golden = (tree / GOLDEN_FILE).read_text("utf-8")
     failed = failed_tests(tree, package, [*options, "-p", "sampling", "--rewrite", "--tb=short", *tests])
     changed = golden_differences(golden, (tree / GOLDEN_FILE).read_text("utf-8"))

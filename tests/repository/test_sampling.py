@@ -1,0 +1,33 @@
+"""A sample of the sweeps omits no other test, repeats for a seed, and reaches every test over time."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support import sampling
+
+SWEEPS = {f"sweep_{number}" for number in range(100)}
+OTHERS = {f"other_{number}" for number in range(100)}
+
+
+def sample(seed: int, mark: str | None = "sweep") -> set[str]:
+    items = [
+        SimpleNamespace(name=name, nodeid=name, get_closest_marker={name[:5]: pytest.mark.sweep}.get)
+        for name in SWEEPS | OTHERS
+    ]
+    option = SimpleNamespace(sample_share=0.25, sample_seed=str(seed), sample_mark=mark)
+    sampling.pytest_collection_modifyitems(SimpleNamespace(option=option), items)
+    return {item.name for item in items}
+
+
+def test_sample_of_a_mark_keeps_all_other_tests() -> None:
+    assert sample(1) >= OTHERS
+    assert 10 < len(sample(1) & SWEEPS) < 40
+    assert 10 < len(sample(1, mark=None) & OTHERS) < 40
+
+
+def test_each_seed_repeats_its_sample_and_together_they_cover_the_sweeps() -> None:
+    assert sample(1) == sample(1) != sample(2)
+    assert set().union(*map(sample, range(40))) >= SWEEPS
