@@ -13,7 +13,7 @@ import pytest
 
 from raftcoord import Client, Election, Lock, LockLost, Pub, Queue, Sub, Variable, aio
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled]
 
 ORDERS: Final = 8
 STEPS: Final = 3

@@ -17,7 +17,7 @@ import pytest
 
 from raftcoord import Client, Election, Lock, Queue, Variable
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled]
 
 ORDERS: Final = [0, 1, 2]
 TTL: Final = "2s"

@@ -14,7 +14,7 @@ import pytest
 
 from raftcoord import Client, Queue, Schedule, Variable
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled]
 
 ROOT = Path(__file__).resolve().parents[2]
 TTL = "2s"

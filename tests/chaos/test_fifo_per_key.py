@@ -119,7 +119,7 @@ def check_order(chaos, kind, **options):
         *(pytest.param(kind, marks=broken) for kind in (SharedQueue, LockPerKey, SeparateAck, NoFencing)),
     ],
 )
-@pytest.mark.sweep
+@pytest.mark.sampled
 def test_fifo_per_key_example_keeps_order_under_faults_unlike_variants(raftcoord_chaos, kind):
     check_order(raftcoord_chaos, kind)
 

@@ -15,7 +15,7 @@ needs_spin = pytest.mark.skipif(bool(missing_tools()), reason=f"not installed: {
 
 @needs_spin
 @pytest.mark.parametrize("name", QUICK)
-@pytest.mark.sweep
+@pytest.mark.sampled
 def test_model_checker_search_has_expected_outcome(name: str) -> None:
     result = run_search(QUICK[name])
     assert result.outcome in QUICK[name].expected, (

@@ -1,4 +1,4 @@
-"""A sample of the sweeps omits no other test, repeats for a seed, and reaches every test over time."""
+"""A sample of marked tests omits no other test, repeats for a seed, and reaches every test over time."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ import pytest
 
 from tests.support import sampling
 
-SWEEPS = {f"sweep_{number}" for number in range(100)}
+MARKED = {f"sampled_{number}" for number in range(100)}
 OTHERS = {f"other_{number}" for number in range(100)}
 
 
-def sample(seed: int, mark: str | None = "sweep") -> set[str]:
+def sample(seed: int, mark: str | None = "sampled") -> set[str]:
     items = [
-        SimpleNamespace(name=name, nodeid=name, get_closest_marker={name[:5]: pytest.mark.sweep}.get)
-        for name in SWEEPS | OTHERS
+        SimpleNamespace(
+            name=name, nodeid=name, get_closest_marker={name.partition("_")[0]: pytest.mark.sampled}.get
+        )
+        for name in MARKED | OTHERS
     ]
     option = SimpleNamespace(sample_share=0.25, sample_seed=str(seed), sample_mark=mark)
     sampling.pytest_collection_modifyitems(SimpleNamespace(option=option), items)
@@ -24,10 +26,10 @@ def sample(seed: int, mark: str | None = "sweep") -> set[str]:
 
 def test_sample_of_a_mark_keeps_all_other_tests() -> None:
     assert sample(1) >= OTHERS
-    assert 10 < len(sample(1) & SWEEPS) < 40
+    assert 10 < len(sample(1) & MARKED) < 40
     assert 10 < len(sample(1, mark=None) & OTHERS) < 40
 
 
-def test_each_seed_repeats_its_sample_and_together_they_cover_the_sweeps() -> None:
+def test_each_seed_repeats_its_sample_and_together_they_cover_every_test() -> None:
     assert sample(1) == sample(1) != sample(2)
-    assert set().union(*map(sample, range(40))) >= SWEEPS
+    assert set().union(*map(sample, range(40))) >= MARKED

@@ -26,7 +26,7 @@ RLOCK_BUG = VARIANTS["rlock_freed_by_inner_release"]  # violates "locks" in LOCK
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-@pytest.mark.sweep
+@pytest.mark.sampled
 def test_simulation_catches_each_broken_variant(name: str) -> None:
     command = f"make record-variants RECORD_ARGS={name}"
     catch = load(name)
