@@ -2,8 +2,9 @@
 
 Invariants:
   1. A fault affects only hosts, links and disks. It never changes the code of replicas or clients.
-  2. After `heal`, no fault is active, including faults that were still in progress. Damage to a disk
-     stays, and the replicas must heal it (`healing.py`).
+  2. After `heal`, no fault is active, including faults that were still in progress. Some effects stay, and
+     the cluster must cope with them: damage to a disk (`healing.py`), a blackholed connection, a clock that
+     was set, and a `break_call` that is still waiting for its message.
 """
 
 from __future__ import annotations
