@@ -177,6 +177,24 @@ def test_chaos_cause_injects_fault_at_time_or_after_operation(raftcoord_chaos: A
         raftcoord_chaos.cause("flood")
 
 
+@pytest.mark.parametrize("kind", ["slow_disk", "slow_network"])
+def test_chaos_slow_fault_delays_writes_only_while_it_lasts(raftcoord_chaos: Any, kind: str) -> None:
+    took_s = []
+
+    def worker() -> None:
+        began_s = time.monotonic()
+        for start_s in (0.5, 2, 6):
+            time.sleep(began_s + start_s - time.monotonic())
+            for _ in range(5):
+                Variable("n").add(1)
+            took_s.append(time.monotonic() - began_s - start_s)
+
+    raftcoord_chaos.cause(kind, at="1.9s", lasts="3s")
+    raftcoord_chaos.run(worker, kinds=())
+    before_s, during_s, after_s = took_s
+    assert max(before_s, after_s) < during_s / 2
+
+
 def test_chaos_cause_ignores_matching_operations_before_start_time(raftcoord_chaos: Any) -> None:
     seen = []
 
