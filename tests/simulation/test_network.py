@@ -321,3 +321,14 @@ def test_slowdown_stretches_only_the_part_of_a_transfer_before_healing(start_s: 
     rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(0.001, bytes_per_s=1000))
     rules.slow_down([FORTH], Slowdown(10, healed_s=20))
     assert rules.transfer_s("a", "b", 1000, start_s) == took_s
+
+
+def test_queued_writes_are_sent_at_full_speed_after_healing() -> None:
+    pair = Pair(bytes_per_s=1000)
+    near, far = pair.connected()
+    began = pair.scheduler.now
+    pair.rules.slow_down([FORTH], Slowdown(10, healed_s=began + 10))
+    for _ in range(10):
+        pair.do("a", near.transport.write, bytes(1000))
+    pair.pass_time(200)
+    assert far.times[-1] - began == pytest.approx(10 + 9, abs=0.1)
