@@ -59,7 +59,8 @@ async def test_joiner_learns_membership_from_one_member_without_leader(
     address = free_addresses(1)[0]
     await running.change(partial(add_member, name="d", address=address, learner=False))
     met, *others = running.members.values()
-    await until(lambda: met.engine.status().expected)
+    committed = max(member.engine.status().commit_index for member in running.members.values())
+    await until(lambda: met.engine.status().commit_index >= committed)  # or it would not admit the joiner
     for member in others:
         await member.kill()
     newcomer = running.members["d"] = Member("d", {"d": address}, join=(met.address,))
