@@ -194,7 +194,8 @@ def test_celery_pipeline_repeats_only_the_delayed_tasks_whose_key_is_taken(shop)
             shop.send_task("do", ["a"], task_id="now")
             shop.send_task("do", ["a"], task_id="now")
     assert sorted(ids_in(queue_of(shop))) == sorted(ids * 2 + ["now"] * 12)
-    assert [item.key for item in queue_of(shop).items() if item.key] == ids
+    # The listing is in order of due time, which also depends on how long each task took to publish.
+    assert sorted(item.key for item in queue_of(shop).items() if item.key) == sorted(ids)
 
 
 def test_celery_pipeline_keeps_repeated_delayed_task_for_full_queue(shop):
