@@ -212,7 +212,8 @@ def pipeline() -> Iterator[None]:
     """Publish tasks in bulk: `with pipeline(): for order in orders: ship.delay(order)`.
 
     Inside the block, the current thread publishes without waiting for each response. The tasks are enqueued
-    in order, and all are committed when the block exits. Groups and chords are pipelined automatically.
+    in order, unless they have a `countdown` or `eta`, and all are committed when the block exits. Groups and
+    chords are pipelined automatically.
 
     Raises:
         kombu.exceptions.OperationalError: no replica responded in time, or the store is full. A prefix of the
