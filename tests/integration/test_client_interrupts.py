@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 BLOCKS = """
-import os, signal, sys, threading, time
+import os, signal, sys, threading, time, traceback
 import raftcoord
 from raftcoord.sync.loop_thread import loop_thread
 
@@ -23,7 +23,13 @@ client = raftcoord.Client(sys.argv[1])
 queue, lock = raftcoord.Queue("interrupted blocks"), raftcoord.Lock("interrupted blocks")
 queue.put("item")
 
+def is_leaving_block():
+    stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
+    return any(frame.f_code.co_name == "__exit__" for frame, _ in stack)
+
 def interrupt():  # blocks the event loop thread, so that leaving the block has to wait
+    while not is_leaving_block():
+        time.sleep(0.001)
     time.sleep(0.1)
     os.kill(os.getpid(), signal.SIGINT)
     time.sleep(0.1)

@@ -7,15 +7,25 @@ import time
 
 import pytest
 
-from raftcoord import LocalCluster
+from raftcoord import LocalCluster, Variable
 from raftcoord.demo.probe import Probe
 
 pytestmark = pytest.mark.slow
 
 
-def test_demo_failover_probe_includes_in_flight_call() -> None:
+def test_demo_failover_probe_includes_in_flight_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    calling, paused, set_value = threading.Event(), threading.Event(), Variable.set
+
+    def set_once_paused(variable, value):
+        calling.set()
+        paused.wait()
+        set_value(variable, value)
+
+    monkeypatch.setattr(Variable, "set", set_once_paused)
     with LocalCluster(1) as cluster, Probe(cluster.address) as probe:
+        assert calling.wait(60)
         cluster.pause(0)
+        paused.set()
         asked_at = time.monotonic()
         resume = threading.Timer(0.3, cluster.resume, [0])
         resume.start()
