@@ -84,6 +84,21 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    """Postpone automatic full garbage collections until the test has ended. `gc.collect` still works.
+
+    A full collection scans all collected tests. On a busy machine, that pauses the test and its in-process
+    clients and replicas for seconds, while their real timeouts keep running.
+    """
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, 2**31 - 1)
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(young, middle, old)
+
+
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     """Oversubscribe the cores by half, because tests with real processes mostly wait."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import runpy
@@ -79,6 +80,12 @@ def test_child_process_fails_on_deprecations_only_in_strict_run(
         done = subprocess.run([sys.executable, *options, "-c", source], capture_output=True, text=True)
         is_error = bool(strict) or category == "ResourceWarning"
         assert (done.returncode, "Warning" in done.stderr) == (int(is_error), is_error), category
+
+
+def test_no_full_garbage_collection_pauses_a_test() -> None:
+    before = gc.get_stats()[2]["collections"]
+    long_lived = [[] for _ in range(1_000_000)]
+    assert gc.get_stats()[2]["collections"] == before, f"{len(long_lived)} new objects started one"
 
 
 def test_workflow_runs_every_stage() -> None:
