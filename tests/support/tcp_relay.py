@@ -10,6 +10,7 @@ from typing import Any
 
 from raftcoord.runtime import LoopNetwork
 from raftcoord.runtime.tls import Certificate
+from tests.support.autojump_loop import jumping_loop
 
 
 class Relay(asyncio.Protocol):
@@ -52,9 +53,11 @@ class Relay(asyncio.Protocol):
             self._far.close()
 
 
-async def listen(address: str, make: Any, certificate: Certificate | None) -> asyncio.AbstractServer:
+async def listen(address: str, make: Any, certificate: Certificate | None) -> None:
+    """Accept connections at `address` until the test ends."""
     host, _, port = address.rpartition(":")
-    return await LoopNetwork().listen(make, host, int(port), certificate)
+    listener = await LoopNetwork().listen(make, host, int(port), certificate)
+    jumping_loop().ending.callback(listener.close)
 
 
 class Balancer:

@@ -209,14 +209,13 @@ async def test_status_recognizes_slow_leader(
         leader, [other, _] = await leader_and_followers(servers)
         monkeypatch.setattr(SlowRelay, "slow_s", slow_s)
         slow = free_address()
-        relay = await listen(slow, lambda: SlowRelay(leader.config.listen, tls=False), None)
+        await listen(slow, lambda: SlowRelay(leader.config.listen, tls=False), None)
         for status in (leader, other):
             assert all(peer["connected"] for peer in status.status()["peers"])
         answers = await asyncio.to_thread(Admin(slow).statuses)
         assert summarize_all(answers)["leader"] == leader.config.name
         assert problem_texts(answers) == []
         assert (await asyncio.to_thread(Admin(slow).verify)).majority
-        relay.close()
 
 
 async def test_status_reports_replica_reachable_by_peers_as_running(tmp_path: Path) -> None:

@@ -73,13 +73,12 @@ async def test_audit_log_records_failed_token_authentication(
 async def test_client_detects_tls_man_in_the_middle(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         address, own = free_address(), Certificate(NO_FILES, MonotonicClock())
-        relay = await listen(address, lambda: Relay(server.config.listen, tls=True), own)
+        await listen(address, lambda: Relay(server.config.listen, tls=True), own)
         client = client_of(address, SECRET)
         with pytest.raises(NotConnected, match="possible man-in-the-middle attack"):
             await client.connect("5s")
         await client.close()
         assert server.metrics.rejected == {}
-        relay.close()
 
 
 async def test_client_with_token_never_falls_back_to_plaintext() -> None:

@@ -41,13 +41,12 @@ async def test_peer_handshake_detects_man_in_the_middle(tls: bool) -> None:
     own, relay_address, nowhere = free_address(), free_address(), free_address()
     a, b = Node("a", {"a": nowhere, "b": relay_address}), Node("b", {"a": free_address(), "b": own})
     certificate = Certificate(NO_FILES, MonotonicClock()) if tls else None
-    relay = await listen(relay_address, lambda: Relay(own, tls=tls), certificate)
+    await listen(relay_address, lambda: Relay(own, tls=tls), certificate)
     await b.start()
     await a.start()
     await until(lambda: "a man in the middle" in (a.transport.last_error("b") or ""))
     await let_pass(5)
     assert a.events == b.events == []
-    relay.close()
 
 
 def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
