@@ -49,10 +49,15 @@ def connections(ports: set[int]) -> int:
     return count
 
 
+def thread_names() -> list[str]:
+    """List this process's threads, except the log thread, which starts with the client's first warning."""
+    return [thread.name for thread in threading.enumerate() if thread.name != "raftcoord-logs"]
+
+
 def _state(ports: set[int]) -> State:
     gc.collect()
     pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return State(connections(ports), threading.active_count(), pages * os.sysconf("SC_PAGE_SIZE") / 1024)
+    return State(connections(ports), len(thread_names()), pages * os.sysconf("SC_PAGE_SIZE") / 1024)
 
 
 def pickled(system: str, count: int) -> list[bytes]:
