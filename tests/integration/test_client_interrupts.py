@@ -28,7 +28,8 @@ def is_leaving_block():
     return any(frame.f_code.co_name == "__exit__" for frame, _ in stack)
 
 def interrupt():  # blocks the event loop thread, so that leaving the block has to wait
-    while not is_leaving_block():
+    deadline = time.monotonic() + 30  # an `__exit__` that does not wait may never be seen
+    while not is_leaving_block() and time.monotonic() < deadline:
         time.sleep(0.001)
     time.sleep(0.1)
     os.kill(os.getpid(), signal.SIGINT)

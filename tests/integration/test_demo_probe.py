@@ -17,8 +17,9 @@ def test_demo_failover_probe_includes_in_flight_call(monkeypatch: pytest.MonkeyP
     calling, paused, set_value = threading.Event(), threading.Event(), Variable.set
 
     def set_once_paused(variable, value):
-        calling.set()
-        paused.wait()
+        if value > 0:  # as in the demo, an earlier call has completed
+            calling.set()
+            paused.wait()
         set_value(variable, value)
 
     monkeypatch.setattr(Variable, "set", set_once_paused)
