@@ -31,7 +31,7 @@ class IdleTimer(NamedTuple):
 
 
 class _Timed(NamedObject, Protocol):
-    """An object whose snapshot fields end with a list, followed by the two numbers of its timer, if any."""
+    """An object whose snapshot fields end with a list or a map, and then its timer's two numbers, if any."""
 
     idle_timer: IdleTimer | None
     waiters: Waiters
@@ -108,7 +108,7 @@ class KindWithUnusedTtl(ObjectKind[_Object]):
         super().drop(name)
 
     def decode_stored(self, fields: list[Any]) -> SnapshotObject:
-        if type(fields[-1]) is list:
+        if type(fields[-1]) is not int:
             return self.decode(fields)
         item: Any = self.decode(fields[:-2])
         self._set_timer(item, IdleTimer(*fields[-2:]))

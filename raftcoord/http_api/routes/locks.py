@@ -115,7 +115,10 @@ class SemaphoreAcquire(AcquireCall):
     path, kind, not_ready = "semaphore/acquire", LeaseKind.SEMAPHORE, "held"
     conflicts = ("waiting", "cancelled", "conflict", "closed")
     example: ClassVar = {"name": "database", "max_leases": 5}
-    max_leases: Annotated[semaphore.MaxLeases, Meta(description="Must be the same for all callers.")]
+    max_leases: Annotated[
+        semaphore.MaxLeases,
+        Meta(description="Must be the same for all callers. Ignored once the semaphore is configured."),
+    ]
 
     def operation(self, namespace: Namespace) -> Operation[Any]:
         return semaphore.Acquire(namespace.pack(self.name), self.max_leases, wait=self.wait_ms > 0)

@@ -19,6 +19,7 @@ from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
 from raftcoord.simulator.caller import Caller, step_timeout_s
 from raftcoord.simulator.kind import Call, Kind
+from raftcoord.simulator.kinds.semaphore import Semaphores
 from raftcoord.simulator.model.store import Model, ObjectKey, ObjectKind, object_key_of
 from raftcoord.simulator.scenarios.scenario import Step
 
@@ -56,14 +57,19 @@ class IdleTimers(ObjectKind):
 
     def prune(self) -> None:
         for key, ttl_ms in list(self.ttls_ms.items()):
-            (kind, name), state = key, self.store.state(key)
-            if state is None or not ttl_ms:
+            if self.store.state(key) is None or not ttl_ms:
                 del self.ttls_ms[key]
                 self.idle_since_ms.pop(key, None)
-            elif self.store.kinds[kind].wait_queue(name) or (kind == "semaphore" and state[1]):
+            elif self._is_in_use(*key):
                 self.idle_since_ms.pop(key, None)
             else:
                 self.idle_since_ms.setdefault(key, self.store.now_ms)
+
+    def _is_in_use(self, kind: str, name: bytes) -> bool:
+        model = self.store.kinds[kind]
+        if isinstance(model, Semaphores) and (model.table[name].leases or model.table[name].is_configured):
+            return True
+        return bool(model.wait_queue(name))
 
     def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for (kind, name), since_ms in self.idle_since_ms.items():

@@ -75,7 +75,13 @@ class Deferral:
     def defers_grant(self, wait: Wait) -> bool:
         """Whether the wait stays in its wait queue during this batch, unless its object is deleted."""
         code = self._codes.get((wait.session, wait.sequence), Code.CLOSED)
-        return self.is_active and wait.kind in ("queue", "lock") and code == Code.CLOSED
+        return self.is_active and code == Code.CLOSED and self._may_defer_grant(wait)
+
+    def _may_defer_grant(self, wait: Wait) -> bool:
+        if wait.kind == "semaphore":
+            semaphores: Any = self._model.kinds[wait.kind]
+            return bool(semaphores.table[wait.name].is_configured)
+        return wait.kind in ("queue", "lock")
 
     def check_result(self, session: int, operation: Operation[Any], actual: tuple[int, Any]) -> None:
         """Check invariant 3, before the model applies a new command."""

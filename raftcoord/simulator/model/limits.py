@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.queue.operations import Configure, Pause
+from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
@@ -77,6 +78,8 @@ def rejection(
         isinstance(operation, Pause | Configure) and operation.name in model.kinds["queue"].names()
     )
     if is_containment and model.version >= CONTAINMENT_SINCE:
+        return None
+    if isinstance(operation, semaphore.Configure) and operation.name in model.kinds["semaphore"].names():
         return None
     if isinstance(operation, UseReserve):
         is_over_quota = model.fullness is QuotaState.OVERFULL
