@@ -33,6 +33,8 @@ PAGE: Final = Path(__file__).parents[1] / "docs/reference/checker.md"
 WORKLOADS: Final = (
     Workload(calls=10_000, clients=5, timeouts=46),
     Workload(calls=1_000_000, clients=64, timeouts=20_000),
+    Workload(calls=10_000, clients=32, deletes=0.01),
+    Workload(calls=10_000, clients=32, deletes=0.01, is_stale=True),
     Workload(calls=10_000, clients=5, timeouts=46, writes="cas"),
     Workload(calls=10_000, clients=5, timeouts=46, writes="cas", is_stale=True),
     Workload(calls=100_000, clients=5, timeouts=46, writes="cas"),
@@ -126,7 +128,8 @@ def main() -> None:
                 [sys.executable, "-m", "jepsen_tests.checker_speed", "--check", str(path)], workload
             )
             theirs = measure([porcupine, str(path)], workload) if porcupine else "not installed"
-            title = _TITLES[workload.writes] + ", one stale read" * workload.is_stale
+            title = _TITLES[workload.writes] + f", {workload.deletes:.0%} deletes" * bool(workload.deletes)
+            title += ", one stale read" * workload.is_stale
             sizes = f"{workload.calls:,} | {workload.clients} | {workload.timeouts:,}"
             lines.append(f"| {title} | {sizes} | {ours} | {theirs} |")
             print(lines[-1], flush=True)

@@ -30,6 +30,7 @@ class Workload:
         timeouts: how many writes time out. Half of them take effect.
         writes: "write", "cas" (half of the writes are compare-and-set) or "add".
         values: the number of different values; 0 makes each written value unique.
+        deletes: the share of the writes that restore the initial value.
         is_stale: whether a read near the end returns a value that was overwritten long before.
     """
 
@@ -38,6 +39,7 @@ class Workload:
     timeouts: int = 0
     writes: str = "write"
     values: int = 0
+    deletes: float = 0.0
     is_stale: bool = False
 
     def history(self, seed: int = 1) -> list[Operation]:
@@ -66,6 +68,8 @@ class Workload:
     def _write(self, rng: random.Random, number: int, seen: int) -> Any:
         if self.writes == "add":
             return Add(1)
+        if self.deletes and rng.random() < self.deletes:
+            return Write(0)
         value = rng.randrange(self.values) if self.values else number + 1
         return CompareAndSet(seen, value) if self.writes == "cas" and rng.random() < 0.5 else Write(value)
 

@@ -8,11 +8,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pytest
 
 from benchmarks.harness.histories import Counter, Workload
 from raftcoord.testing import UNKNOWN, CompareAndSet, Read, Register, Verdict, Write, check, models
-from raftcoord.testing.linearizability import search
+from raftcoord.testing.linearizability import register_search, search
 from raftcoord.testing.models import Add
 from tests.support.history_helpers import done, in_turn, lost
 
@@ -26,13 +27,96 @@ STALE = in_turn((Write(1), None), Write(3), (Write(2), None), (Read(), 1))
         (Workload(calls=3000, clients=5, timeouts=150, writes="cas", is_stale=True), 25),
         (Workload(calls=3000, clients=5, timeouts=150, writes="cas", values=5), 10),
         (Workload(calls=3000, clients=5, timeouts=46, writes="add"), 10),
+        (Workload(calls=2000, clients=32, timeouts=20, deletes=0.01), 5),
+        (Workload(calls=2000, clients=32, writes="cas"), 5),
     ],
-    ids=["compare-and-set", "violation", "repeated values", "counter"],
+    ids=["compare-and-set", "violation", "repeated values", "counter", "deletes", "32 clients"],
 )
 def test_history_with_many_timeouts_is_decided_in_few_steps(workload, steps_per_call):
     model = Counter() if workload.writes == "add" else Register(0)
     result = check(model, workload.history(), steps_max=steps_per_call * workload.calls)
     assert result.verdict is (Verdict.NOT_LINEARIZABLE if workload.is_stale else Verdict.LINEARIZABLE)
+
+
+def test_history_of_many_clients_with_retried_writes_passes():
+    history = Workload(calls=2000, clients=32).history()
+    history += [lost(one.call_at - 3, one.input) for one in history[::50]]
+    assert check(Register(0), history, steps_max=10_000)
+
+
+@pytest.mark.parametrize(("read", "verdict"), [(1, Verdict.LINEARIZABLE), (3, Verdict.NOT_LINEARIZABLE)])
+def test_failed_look_ahead_is_counted_but_leaves_the_full_search_its_steps(read, verdict, monkeypatch):
+    # Only the first attempt of the retried write, arriving late, can explain a read of 1.
+    history = in_turn((Write(3), None), Write(1), (Write(1), None), (Write(2), None), (Read(), read))
+    with monkeypatch.context() as patch:
+        patch.setattr(register_search._LookAhead, "_must_stay", lambda *_: True)
+        needed = check(Register(), history).steps
+    assert check(Register(), history).steps > needed
+    result = check(Register(), history, steps_max=needed)
+    assert (result.verdict, result.steps) == (verdict, needed)
+    assert check(Register(), history, steps_max=needed - 1).verdict is Verdict.UNDECIDED
+
+
+def test_stalled_look_ahead_gives_way_to_the_full_search(monkeypatch):
+    history = [*(done(0, 1, Write(n % 2), None) for n in range(8)), done(2, 3, Read(), 7)]
+    both = check(Register(), history).steps
+    monkeypatch.setattr(register_search, "LOOK_AHEAD_STALL_STEPS_MAX", 10)
+    result = check(Register(), history)
+    assert result.verdict is Verdict.NOT_LINEARIZABLE
+    assert both / 2 < result.steps < both / 2 + 30
+
+
+@pytest.mark.parametrize(
+    ("value", "named"),
+    [
+        ("a", ["'a' was written twice:", "  - [0, never] client 0: Write(value='a') -> UNKNOWN"]),
+        (None, ["None is the initial value, and was also written:"]),
+    ],
+)
+def test_undecided_result_names_the_repeated_value(value, named):
+    history = in_turn(Write("a"), (Write("b"), None), (Write(value), None), (Read(), value))
+    explanation = check(Register(), history, steps_max=1).explain()
+    assert "\n".join([*named, f"  - {history[2]}"]) in explanation
+    assert "written" not in check(Register(), history[:2], steps_max=0).explain()
+
+
+class AnyInputCounter:
+    """A counter that reads the amount from its input with `amount_of`."""
+
+    def __init__(self, amount_of):
+        self.amount_of = amount_of
+
+    def initial(self):
+        return 0
+
+    def step(self, state, operation_input, output):
+        total = state + self.amount_of(operation_input)
+        return [total] if output in (UNKNOWN, total) else []
+
+
+@pytest.mark.parametrize(
+    ("make_input", "amount_of"),
+    [
+        (lambda n: {"op": "add", "args": [n]}, lambda call: call["args"][0]),
+        (lambda n: ["add", n], lambda call: call[1]),
+        (lambda n: Record(n), lambda call: call.number),
+    ],
+    ids=["dict", "list", "dataclass"],
+)
+@pytest.mark.parametrize("total", [1, 302], ids=["lost write", "correct"])
+def test_unhashable_inputs_are_decided_like_strings(make_input, amount_of, total):
+    def outcome(make_input, amount_of):
+        history = in_turn((make_input(1), 1), *map(make_input, [1, 100] * 10), (make_input(1), total))
+        result = check(AnyInputCounter(amount_of), history, steps_max=1000)
+        return result.verdict, result.steps
+
+    assert outcome(make_input, amount_of) == outcome(str, int)
+    assert outcome(str, int)[0] is (Verdict.NOT_LINEARIZABLE if total == 1 else Verdict.LINEARIZABLE)
+
+
+def test_inputs_that_cannot_be_compared_are_not_twins():
+    calls = [{"add": np.array([n, 0])} for n in (1, 2, 4)]
+    assert check(AnyInputCounter(lambda call: int(call["add"][0])), in_turn(*calls[:2], (calls[2], 6)))
 
 
 def test_violation_after_many_choices_between_timeouts_is_found():

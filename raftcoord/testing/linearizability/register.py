@@ -80,7 +80,7 @@ def number_values(register: Register, history: History) -> list[Effect] | None:
     numbers: dict[Hashable, int] = {}
 
     def number(value: Any) -> int:
-        return numbers.setdefault(value if type(value) in _SCALARS else _frozen(value), len(numbers))
+        return numbers.setdefault(value if type(value) in _SCALARS else frozen(value), len(numbers))
 
     effects: list[Effect] = []
     try:
@@ -102,13 +102,13 @@ def number_values(register: Register, history: History) -> list[Effect] | None:
     return effects
 
 
-def _frozen(value: Any) -> Hashable:
+def frozen(value: Any) -> Hashable:
     """Return a hashable stand-in that compares as `value` does. Raises TypeError if there is none."""
     equality: object = type(value).__eq__
     if equality is tuple.__eq__ or equality is list.__eq__:
-        return (equality, *map(_frozen, value))
+        return (equality, *map(frozen, value))
     if equality is dict.__eq__:
-        return (equality, frozenset((key, _frozen(item)) for key, item in value.items()))
+        return (equality, frozenset((key, frozen(item)) for key, item in value.items()))
     if equality is set.__eq__ or equality is frozenset.__eq__:
         return frozenset(value)
     if equality is bytearray.__eq__:

@@ -36,7 +36,7 @@ class Result:
         blocked: the completed operations that could have been next, ordered by return time. If the history is
             not linearizable, the model rejected all of them.
         operations_count: the number of operations in the history.
-        steps: the number of attempts to linearize an operation.
+        steps: the number of attempts to linearize an operation, counted up to the step limit.
     """
 
     verdict: Verdict
