@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import dis
 import sys
-import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any
 
@@ -52,27 +52,26 @@ class _Interrupter:
         self.left -= 1
 
 
-def interrupted_at(place: int, function: Callable[[], object], begin: str) -> str | None:
-    """Call `function` in a new thread, interrupt it at point number `place`, and describe that point.
+def interrupted_in_this_thread(place: int, function: Callable[[], object], begin: str) -> str | None:
+    """Call `function`, interrupt it at point number `place`, and describe that point.
 
     Returns "" if Python ignored the exception there, and None if the function returned first.
     """
-    interrupter = _Interrupter(place, begin)
-    was_raised = threading.Event()
+    interrupter, previous = _Interrupter(place, begin), sys.gettrace()
+    sys.settrace(interrupter)
+    try:
+        function()
+    except Interrupt:
+        return interrupter.where
+    finally:
+        sys.settrace(previous)
+    return "" if interrupter.where else None
 
-    def run() -> None:
-        sys.settrace(interrupter)
-        try:
-            function()
-        except Interrupt:
-            was_raised.set()
-        finally:
-            sys.settrace(None)
 
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    return interrupter.where if was_raised.is_set() else "" if interrupter.where else None
+def interrupted_at(place: int, function: Callable[[], object], begin: str) -> str | None:
+    """Like `interrupted_in_this_thread`, but in a new thread."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(interrupted_in_this_thread, place, function, begin).result()
 
 
 def everywhere(function: Callable[[], object], begin: str = "") -> Iterator[str]:
