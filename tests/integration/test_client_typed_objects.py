@@ -61,6 +61,7 @@ def test_variable_type_parameter_sets_static_types(client: raftcoord.Client) -> 
     assert_type(named.get(default=0), int)
     plain = raftcoord.Variable("plain")
     assert_type(plain, raftcoord.Variable[Any])
+    assert assert_type(plain.client, raftcoord.Client) is client
     assert_type(plain.get(default=0), Any | int)
     maybe: raftcoord.Variable[int | None] = raftcoord.Variable("maybe", type=int | None)
     maybe.set(None)
@@ -100,6 +101,7 @@ def test_asyncio_typed_variable_and_queue_decode_to_declared_type(cluster: Local
     async def run() -> None:
         async with aio.Client(cluster.address, set_as_default=False) as client:
             job = aio.Variable("job", client, type=Job)
+            assert assert_type(job.client, aio.Client) is client
             await job.set(Job("a"))
             assert assert_type(await job.update(finish), Job) == Job("a", State.DONE)
             assert assert_type(await job.update(lambda job: replace(job, name="b")), Job).name == "b"
