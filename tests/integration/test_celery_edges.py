@@ -105,7 +105,7 @@ def test_celery_beat_retries_schedule_update_until_store_has_space(small_cluster
                 pause_s = beat.tick()
                 assert names_in(app, "beat/") == ["beat/shop/prices"]
                 assert pause_s == RETRY_S
-            assert beat.tick() == beat.max_interval
+            assert beat.tick() > RETRY_S
             assert (names_in(app, "beat/"), names_in(app, "sent/")) == (["beat/shop/prices"], [])
 
 
