@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Any
 
 from raftcoord.admin.balancer import label_of
 from raftcoord.admin.clusters import find_leader, format_multiple_clusters, group_by_cluster
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.protocol.errors import Code
-
-_FORBIDDEN: Final = (Code.UNAUTHENTICATED, Code.DENIED)
 
 
 def summarize_all(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
@@ -170,7 +168,8 @@ def _unreachable_row(
         "address": address,
         "reachable": False,
         "error": str(error),
-        "refused": isinstance(error, RequestRefused) and error.code in _FORBIDDEN,
+        "refused": isinstance(error, RequestRefused)
+        and (error.is_unauthenticated or error.code == Code.DENIED),
         "name": peers[0][1]["name"] if peers else None,
         "peer_address": peers[0][1]["address"] if peers else None,
         "runs": runs,

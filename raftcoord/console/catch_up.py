@@ -33,9 +33,14 @@ def _reasons(summary: dict[str, Any], commit_index: int) -> Iterator[str]:
         for row in summary["replicas"]
         if row["reachable"] and row["ready"] and not row["problem"] and row["term"] == summary["term"]
     }
+    denials = {
+        row["name"]: f"Cannot check {row['name']} ({row['error']})"
+        for row in summary["replicas"]
+        if not row["reachable"] and row["refused"] and row["name"]
+    }
     leader = next((row for row in ready.values() if row["role"] == "leader"), None)
     if leader is None:
-        yield "No leader is serving clients yet"
+        yield denials.get(summary["leader"], "No leader is serving clients yet")
         return
     for name, _ in leader["expected"]:
         yield f"{name} has not joined yet"
@@ -47,4 +52,4 @@ def _reasons(summary: dict[str, Any], commit_index: int) -> Iterator[str]:
             and peer["id"] in ready
             and min(peer["match_index"] or 0, ready[peer["id"]]["applied_index"]) >= commit_index
         ):
-            yield f"{peer['name']} has not caught up with the leader yet"
+            yield denials.get(peer["name"], f"{peer['name']} has not caught up with the leader yet")

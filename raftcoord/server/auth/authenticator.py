@@ -12,14 +12,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftcoord.protocol.authentication import NONCE_BYTES, ReplicaAuthExchange
+from raftcoord.protocol.authentication import NONCE_BYTES, SECRET_BYTES_MIN, ReplicaAuthExchange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.tokens import KEYS_MAX, SECRET_PRINCIPAL, is_principal
 from raftcoord.runtime import Rng
 from raftcoord.server.auth.audit import Audit
 from raftcoord.server.auth.keyring import Keyring
-from raftcoord.server.config.settings import SECRET_BYTES_MIN
 from raftcoord.server.net.connection import Connection, ConnectionState, ProtocolViolation, refuse
 
 

@@ -91,6 +91,41 @@ async def test_expiring_certificate_warning_clears_after_renewal(tmp_path: Path)
         assert left_days("tls_cert") > 89
 
 
+@pytest.mark.parametrize("changed", ["cert", "ca"])
+async def test_reloaded_files_that_peers_reject_warn_each_time(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, changed: str
+) -> None:
+    ca, ca_file = sign("ca", 900), tmp_path / "ca"
+    ca_file.write_bytes(ca.pem)
+    async with serving(tmp_path, **sign("r1", 90, ca).write(tmp_path), tls_ca=str(ca_file)) as server:
+        assert await warnings_of(server) == []
+        for count in (1, 2):
+            other = sign(f"ca {count}", 900)
+            if changed == "cert":
+                sign("r1", 90, other).write(tmp_path)
+            else:
+                ca_file.write_bytes(other.pem)
+            for _ in range(2):
+                await let_pass(2)
+                (warning,) = await warnings_of(server)
+                assert f"a peer would reject the certificate in {tmp_path / 'cert'}" in warning
+            assert server.operator_warnings().failing_tasks()["tls_reload"]
+            ca_file.write_bytes(ca.pem + other.pem)
+            await let_pass(2)
+            assert await warnings_of(server) == []
+            assert caplog.text.count("tls_certificate_rejected ") == count
+
+
+async def test_replica_that_trusts_only_ca_of_its_peers_renews_without_warning(tmp_path: Path) -> None:
+    own_ca, ca_file = sign("own", 900), tmp_path / "ca"
+    ca_file.write_bytes(sign("peers", 900).pem)
+    async with serving(tmp_path, **sign("r1", 90, own_ca).write(tmp_path), tls_ca=str(ca_file)) as server:
+        assert await warnings_of(server) == []
+        sign("r1", 90, own_ca).write(tmp_path)
+        await let_pass(2)
+        assert await warnings_of(server) == []
+
+
 async def test_status_warns_when_certificate_file_is_missing(tmp_path: Path) -> None:
     files = sign("r1", 90).write(tmp_path)
     async with serving(tmp_path, **files) as server:
