@@ -77,7 +77,8 @@ def apply_policy(
                     assert directory is not None
                     # Persist the exclusion: after a restart, the peers that know of it may be unreachable,
                     # and the replica would serve again (invariant 1).
-                    directory.record_exclusion("" if Condition.REMOVED in diagnosis.conditions else advice)
+                    reason = "" if Condition.REMOVED in diagnosis.conditions else advice
+                    directory.record_exclusion(reason, diagnosis.commit_index)
                     return Excluded(advice, diagnosis.conditions)
             return None
         except OSError as problem:

@@ -34,6 +34,7 @@ class Condition(Flag):
     ROLLED_BACK = auto()  # it lacks a boot id that peers remember, or entries that it acknowledged
     REMOVED = auto()  # the replica was removed from the cluster
     DIVERGED = auto()  # the replica's state hash differed from the quorum's
+    FORKED = auto()  # the leader's log contradicts its log, in a way that only a rollback can cause
     EXPECTED_ELSEWHERE = auto()  # another cluster knows this replica by a different data directory
     PREDECESSOR_RUNNING = auto()  # the cluster that its data was restored from is still running
     WRONG_CLUSTER = auto()  # it bootstrapped its own cluster, but `join` names another
@@ -103,8 +104,13 @@ _AWAITING_REJOIN: Final = (
     + ". Otherwise run: "
     + _REPLACE
 )
-# `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`), to show them again at
+# `Action.EXCLUDE` stores the next three messages in the identity file (`Owner.second`), to show them again at
 # later starts. They are never parsed.
+_FORKED: Final = (
+    "the log of {name} conflicts with the log of leader {others}: data directories were rolled back, and the "
+    "cluster's history has forked. Keep {path}, which may hold the only copy of acknowledged writes. To "
+    "compare the histories and choose one, " + RECOVER_ALL
+)
 _SPLIT_BRAIN: Final = (
     "replica {name!r} belongs to the cluster of {others} ({join}), which knows it by a different data "
     "directory; running it with {path} would cause a split brain. Put the original directory back, or run `"
@@ -154,6 +160,7 @@ POLICY: Final = (
     (Condition.ROLLED_BACK, Action.STOP_PERMANENTLY, _ROLLED_BACK),
     (Condition.REMOVED, Action.EXCLUDE, _REMOVED),
     (Condition.DIVERGED, Action.STOP_PERMANENTLY, _DIVERGED),
+    (Condition.FORKED, Action.EXCLUDE, _FORKED),
     (Condition.EXPECTED_ELSEWHERE | Condition.EMPTY | Condition.JOIN_APPROVED, Action.REJOIN, ""),
     (Condition.EXPECTED_ELSEWHERE | Condition.EMPTY, Action.WAIT, _AWAITING_REJOIN),
     (Condition.EXPECTED_ELSEWHERE, Action.EXCLUDE, _SPLIT_BRAIN),
@@ -178,6 +185,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
         join: peer addresses of members through which the replica can rejoin.
         log_end: the last synced batch of a corrupt log, or None unless it is proven.
         has_intact_snapshot: False if the snapshot is corrupt.
+        commit_index: the commit index of a forked log.
     """
 
     conditions: Condition
@@ -189,6 +197,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     join: tuple[str, ...] = ()
     log_end: SyncedBatch | None = None
     has_intact_snapshot: bool = True
+    commit_index: int = 0
 
     def actions(self) -> Iterator[tuple[Action, str]]:
         """Yield each matching action with its advice for the operator: the preferred one, then fallbacks."""
