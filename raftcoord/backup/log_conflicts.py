@@ -1,0 +1,66 @@
+"""Compares two stopped replicas' logs, to tell a forked history from a deposed leader's tail. No I/O.
+
+Invariants:
+  1. A conflict is reported only if the files prove it. The commit index is volatile, so only a lower bound is
+     known, and entries that either log has compacted cannot be compared.
+"""
+
+from __future__ import annotations
+
+from raftcoord.backup.offline_reader import OfflineReplica
+from raftcoord.storage.journal.memory_log import COMMAND, NO_OP, UNCOMMITTED_COMMANDS_MAX, Entry
+
+
+def has_conflict(chosen: OfflineReplica, other: OfflineReplica) -> bool:
+    """Whether `other` has a committed entry that `chosen` lacks, or a different entry of the same term."""
+    ours, theirs, commit = _entries_by_index(chosen), _entries_by_index(other), _proven_commit_index(other)
+    if not (chosen.has_data and other.has_data):
+        return False
+    # A replica whose state has diverged is passed over even if its log merely continues the chosen log.
+    if commit > chosen.last[1] and chosen.last > other.last:
+        return True
+    for index in ours.keys() & theirs.keys() - {1}:  # each replica writes its own entry 1
+        (our_command, _, our_term), (command, _, term) = ours[index], theirs[index]
+        if term != our_term and index <= commit:
+            return True
+        # Both histories can reach the same term. A no-op may be the stub for a snapshot's last entry.
+        if term == our_term and command != our_command and NO_OP not in (command, our_command):
+            return True
+    first = min(ours)
+    return 1 < commit < first and ours[first][2] < theirs[commit][2]  # terms never decrease within a log
+
+
+def count_dropped_commands(chosen: OfflineReplica, other: OfflineReplica) -> int:
+    """Return how many of the commands in `other` are known to be absent from `chosen`."""
+    ours, last = _entries_by_index(chosen), chosen.last[1]
+    return sum(
+        index > last or (index in ours and ours[index][2] != term)
+        for command, index, term in other.entries
+        if command[:1] == COMMAND
+    )
+
+
+def _proven_commit_index(replica: OfflineReplica) -> int:
+    """Return the last readable entry that the directory proves to be committed, or 0."""
+    bounds = [replica.snapshot_index, 0 if replica.owner is None else replica.owner.commit_index]
+    commands = [entry for entry in replica.entries if entry[0][:1] == COMMAND]
+    if len(commands) > UNCOMMITTED_COMMANDS_MAX:
+        bounds.append(commands[-UNCOMMITTED_COMMANDS_MAX - 1][1])
+    if commands:  # a leader proposes commands only after it has committed the no-op of its term
+        last_term = commands[-1][2]
+        bounds += [
+            index for command, index, term in replica.entries if term == last_term and command == NO_OP
+        ]
+    return min(max(bounds), replica.last[1])
+
+
+def _entries_by_index(replica: OfflineReplica) -> dict[int, Entry]:
+    """Return the log, including the entries that provably lead up to its snapshot."""
+    term, index = replica.snapshot_position
+    entries = {index: (NO_OP, index, term)}
+    for run in replica.runs:
+        position = index - run[0][1]
+        if 0 <= position < len(run) and run[position][2] == term:
+            entries.update((entry[1], entry) for entry in run[: position + 1])
+    entries.update((entry[1], entry) for entry in replica.entries)
+    return entries
