@@ -9,10 +9,11 @@ from pathlib import Path
 import click
 import pytest
 
+from raftcoord import Client, Queue, Variable
 from raftcoord.cli.app import cli
 from raftcoord.local.lifeline import Lifeline
 from tests.manual.pages import blocks_of
-from tests.manual.runbook import ROOT, Administrator, Machines
+from tests.manual.runbook import DATA, ROOT, Administrator, Machines
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +26,7 @@ FILES = sorted(
     key=lambda file: (ORDER.index(file.stem) if file.stem in ORDER else len(ORDER), file.name),
 )
 PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
+RUN_TWICE = ("docs/operations/backup-and-restore.md", "docs/operations/disaster-recovery.md")
 EXEMPT = {  # prefixes of commands that are not run here, with the reason
     **dict.fromkeys(("id raftcoord ", "runuser ", "test -s "), "`test_deployment.py` runs it"),
     "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
@@ -70,12 +72,31 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         lifeline.close()
 
 
-@pytest.mark.parametrize("page", [name for name, text in PAGES.items() if has_something_to_run(text)])
+@pytest.mark.parametrize(
+    "page", [name for name, text in PAGES.items() if has_something_to_run(text) and name not in RUN_TWICE]
+)
 def test_runbook_commands_print_documented_output(
     page: str, machines: Machines, environment: Mapping[str, str], tmp_path: Path
 ) -> None:
     machines.reset()
     Administrator(tmp_path, environment, machines).follow(PAGES[page])
+
+
+@pytest.mark.parametrize("page", RUN_TWICE)
+def test_repeated_runbook_brings_back_latest_data_and_keeps_old_directories(
+    page: str, machines: Machines, environment: Mapping[str, str], tmp_path: Path
+) -> None:
+    machines.reset()
+    for incident in ("january", "june"):
+        machines.settle()
+        with Client(machines.address, set_as_default=False) as client:
+            Variable("incident", client=client).set(incident)
+        Administrator(tmp_path, environment, machines).follow(PAGES[page])
+        with Client(machines.address, set_as_default=False) as client:
+            assert Variable("incident", client=client).get() == incident
+            assert Queue("jobs", client=client).get(timeout=0) == "job"
+    for suffix in ("old", "old.~1~"):
+        assert (machines.hosts["host1"].path(f"{DATA}.{suffix}") / "identity").exists()
 
 
 def test_restore_with_automatic_bootstrap_and_join(
