@@ -35,6 +35,7 @@ import msgspec
 import raftcoord
 from raftcoord import aio
 from raftcoord.local.ports import reserve
+from raftcoord.runtime import Runtime
 from raftcoord.server.config.settings import ServerConfig, validate_config
 from raftcoord.server.replica import ReplicaServer
 
@@ -89,7 +90,7 @@ class Recorder:
         self.steps.append(Step(_role.get(), code.co_filename[len(HOME) :], code.co_qualname, is_hop))
 
 
-def _make_servers(folder: Path) -> list[ReplicaServer]:
+def _make_servers(folder: Path, runtime: Runtime) -> list[ReplicaServer]:
     ports = reserve([0] * 2 * len(NAMES))
     addresses = [port.address for port in ports]
     for port in ports:
@@ -108,7 +109,8 @@ def _make_servers(folder: Path) -> list[ReplicaServer]:
                     },
                     ServerConfig,
                 )
-            )
+            ),
+            runtime,
         )
         for name in NAMES
     ]
@@ -124,13 +126,16 @@ async def _as(role: str, work: Coroutine[Any, Any, _T]) -> _T:
     return await asyncio.create_task(run())
 
 
-async def record(folder: Path, sets: int = SETS) -> list[Step]:
+async def record(folder: Path, sets: int = SETS, runtime: Runtime | None = None) -> list[Step]:
     """Run a cluster in `folder`, and return the client and leader calls common to `sets` writes."""
-    servers = _make_servers(folder)
+    runtime = runtime or Runtime()
+    servers = _make_servers(folder, runtime)
     try:
         for server in servers:
             await _as(server.config.name, server.start())
-        recorded = await _as(CLIENT, _record_sets([server.config.listen for server in servers], sets))
+        recorded = await _as(
+            CLIENT, _record_sets([server.config.listen for server in servers], sets, runtime)
+        )
         (leader,) = (server.config.name for server in servers if server.frontend.is_serving)
     finally:
         for server in servers:
@@ -144,9 +149,9 @@ async def record(folder: Path, sets: int = SETS) -> list[Step]:
     ]
 
 
-async def _record_sets(addresses: Iterable[str], sets: int) -> list[list[Step]]:
+async def _record_sets(addresses: Iterable[str], sets: int, runtime: Runtime) -> list[list[Step]]:
     recorded = []
-    async with aio.Client(",".join(addresses)) as client:
+    async with aio.Client(",".join(addresses), runtime=runtime) as client:
         variable = aio.Variable("a variable", client=client)
         for number in range(sets + 1):  # the first write includes one-time setup, and is discarded
             recorder = Recorder()
