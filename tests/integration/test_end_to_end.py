@@ -10,6 +10,7 @@ from benchmarks.tasks.app import make_app
 from benchmarks.tasks.brokers import Broker, Program
 from raftcoord import LocalCluster
 from tests.support.celery_apps import app_at
+from tests.support.gateway_process import GatewayProcess
 
 WAIT_S = 120
 
