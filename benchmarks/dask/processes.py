@@ -3,6 +3,7 @@
 Invariants:
   1. Each process is killed by its pid, and has been reaped when `close` returns.
   2. The scheduler's port stays reserved while the scheduler is down.
+  3. Each server has its own process session, like a replica, because Linux divides CPU time among sessions.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort
 
 START_WAIT_S: Final = 60.0
@@ -57,6 +59,7 @@ class DaskProcesses:
             "DASK_TEMPORARY_DIRECTORY": str(folder),
         }
         self._port = ReservedPort()
+        self._lifeline = Lifeline(None)
         self._scheduler: subprocess.Popen[bytes] | None = None
         self._workers: list[subprocess.Popen[bytes]] = []
 
@@ -107,6 +110,8 @@ class DaskProcesses:
             if process is not None:
                 process.kill()
                 process.wait()
+                self._lifeline.forget(process.pid)
+        self._lifeline.close()
         self._port.close()
 
     def call(self, *arguments: str, timeout_s: float) -> str:
@@ -141,7 +146,7 @@ class DaskProcesses:
 
     def _run(self, kind: str, *arguments: str, log: str = "scheduler") -> subprocess.Popen[bytes]:
         with (self._folder / f"{log}.log").open("ab") as file:
-            return subprocess.Popen(
+            return self._lifeline.start(
                 [
                     *(self._python, "-m", f"distributed.cli.dask_{kind}", *arguments),
                     *("--host", LOOPBACK, "--no-dashboard"),
@@ -151,4 +156,5 @@ class DaskProcesses:
                 stderr=file,
                 cwd=self._folder,
                 env=self._environment,
+                start_new_session=True,
             )
