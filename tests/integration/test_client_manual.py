@@ -16,8 +16,10 @@ import contextlib
 import io
 import os
 import re
+import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +107,23 @@ def test_primitives_docs_examples_give_documented_results(
             elif language == "console":
                 run_commands(source, cluster.address, tmp_path)
     assert checked
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
+def test_docs_audit_search_names_the_token_of_each_write(tmp_path: Path) -> None:
+    page = "primitives/transactions.md"
+    settings = tomllib.loads(block_with(page, "audit ="))
+    with LocalCluster(1, tmp_path, **settings) as cluster:
+        admin = raftcoord.Admin(cluster.address, secret=cluster.secret)
+        with raftcoord.Client(cluster.address, token=admin.add_token("shop", write=["*"])):
+            run(block_with(page, "def set_price"), {"raftcoord": raftcoord})
+        with raftcoord.Client(cluster.address, token=admin.add_token("script", write=["*"])):
+            raftcoord.Variable("price").set(0)
+            raftcoord.Variable("price of another item").set(0)
+            assert not raftcoord.Variable("price").compare_and_set(1, 2)
+    [log] = tmp_path.rglob("audit.jsonl")
+    found = subprocess.check_output(["sh", "-c", block_with(page, "| jq")], cwd=log.parent, text=True)
+    assert re.findall(r"^\d\S+ (\w+)$", found, re.MULTILINE) == ["shop", "shop", "script"]
 
 
 def test_docs_lock_guard_example_runs(cluster: LocalCluster) -> None:
