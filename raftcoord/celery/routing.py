@@ -12,11 +12,12 @@ Invariants:
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from raftcoord import Client, Queue, StoreFull, Variable, aio
+from raftcoord.objects.variable.cleanup_handle import delete_in_background
 
 QUEUES: Final = "queues/"
 TEMPORARY_MS: Final = 3_600_000  # idle TTL of a temporary queue that has no `expires`
@@ -91,6 +92,12 @@ def bind(client: Client, binding: Binding, connection: str | None) -> Variable[A
         if variable.get(default=None) != value:
             raise
     return variable
+
+
+async def unbind_in_background(client: aio.Client, names: Iterable[Any]) -> None:
+    """Start deleting the bindings of a closed connection, by variable name. Runs on the loop thread."""
+    for name in names:
+        delete_in_background(aio.Variable[Any](name, client=client))
 
 
 def iter_bindings(client: Client, exchange: str | None = None) -> Iterator[tuple[Any, Binding]]:
