@@ -29,9 +29,14 @@ SECRET: Final = "a secret of thirty-two letters.."
 # Shortens the time windows and thresholds of the rules to seconds, so that a test can wait for them.
 SHORTER: Final = {
     "[15m:15s]": "[1m:1s]",
+    "[5m:15s]": "[10s:1s]",
+    "[3m:15s]": "[6s:1s]",
+    "[2m:15s]": "[6s:1s]",
+    "[1m:15s]": "[2s:1s]",
     "[30m]": "[1m]",
     "[15m]": "[15s]",
     "[5m]": "[10s]",
+    "[3m]": "[3s]",
     "[1d]": "[30s]",
     "< 15 * 60": "< 60",
     "> 600": "> 5",
