@@ -45,6 +45,25 @@ def test_gateway_without_cluster_is_healthy_but_not_ready(refused_address):
 
 
 @pytest.mark.slow
+def test_abandoned_request_counts_as_503_only_while_the_gateway_has_no_leader():
+    def abandon_request():
+        request = gateway.send("queue/claim", {"name": "empty", **LONG})
+        gateway.await_requests(1)
+        request.hang_up()
+        gateway.await_requests(0)
+        sample = 'raftcoord_http_requests_total{{route="queue/claim",status="{}"}}'
+        return [gateway.metric(sample.format(status)) for status in (499, 503)]
+
+    with LocalCluster(1) as cluster, GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway:
+        gateway.ok("queue/size", {"name": "empty"})
+        assert abandon_request() == [1, 0]
+        cluster.kill(cluster.leader())
+        assert eventually(lambda: gateway.get("/readyz").status == 503)
+        assert abandon_request() == [1, 1]
+        cluster.heal()
+
+
+@pytest.mark.slow
 def test_gateway_reports_port_in_use_and_exits_1(cluster, gateway):
     listen = ["--listen", f"{gateway.host}:{gateway.port}", "--address", cluster.address]
     command = [sys.executable, "-m", "raftcoord.cli", "http", *listen]
