@@ -14,11 +14,12 @@ type QueueStatus struct {
 	IdleConsumers           int `json:"idle_consumers"` // the calls that are waiting for an item
 	Paused                  bool
 	// Stalled means that workers hold claims, but have acknowledged nothing for a minute while items are
-	// ready, or for 15 minutes while none is. A longer time limit replaces these times.
+	// ready, or for 15 minutes while none is. A longer time limit replaces these times. It is also true
+	// if several items have failed, and none has succeeded for a minute.
 	Stalled       bool
 	OldestReadyMs int64 `json:"oldest_ready_ms"`
 	OldestClaimMs int64 `json:"oldest_claim_ms"`
-	UnfinishedMs  int64 `json:"unfinished_ms"` // how long workers have held claims without acknowledging any
+	UnfinishedMs  int64 `json:"unfinished_ms"` // how long workers have taken items without acknowledging any
 	TimeLimitMs   int64 `json:"time_limit_ms"`
 }
 

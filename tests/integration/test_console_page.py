@@ -215,6 +215,23 @@ def test_web_ui_lists_queue_items_and_dead_letters(
         assert browser.run("document.title") == "raftcoord"
 
 
+def test_web_ui_shows_a_queue_as_failing_until_a_job_succeeds(
+    cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    jobs = Queue("doomed", client=client, deliveries_max=1)
+    with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
+        browser.open(url)
+        show_view(browser, "Queues")
+        jobs.put_many(range(5))
+        for _ in range(5):
+            jobs.claim().nack()
+        browser.until(rf"/doomed\s+Failing/.test({text_of('#queues')})")
+        jobs.put_many(range(2))
+        jobs.claim().ack()
+        with jobs.claim():
+            browser.until(rf"/doomed\s+Keeping up/.test({text_of('#queues')})")
+
+
 def test_web_ui_sparklines_show_history_with_gap_for_outage(tmp_path: Path) -> None:
     with (
         LocalCluster(1) as cluster,

@@ -24,12 +24,13 @@ export interface QueueStatus {
   paused: boolean;
   /**
    * Workers hold claims, but have acknowledged nothing for a minute while jobs are ready, or for 15 minutes
-   * while none is. A longer time limit replaces these times.
+   * while none is. A longer time limit replaces these times. Also true if several jobs have failed, and none
+   * has succeeded for a minute.
    */
   stalled: boolean;
   oldestReadyMs?: number;
   oldestClaimMs?: number;
-  /** How long workers have held claims without acknowledging any. */
+  /** How long workers have taken jobs without acknowledging any. */
   unfinishedMs?: number;
   timeLimitMs?: number;
 }

@@ -48,3 +48,19 @@ async def test_printed_commands_lead_from_top_to_hung_job_and_free_it(tmp_path, 
         assert re.search(r"max deliveries +3\ndead letters +0 in .?my jobs-dead", status)
         assert await jobs.get(0) == "next"
         assert (await jobs.status()).time_limit_s == 600
+
+
+async def test_queue_status_says_that_every_job_fails(tmp_path, capsys, monkeypatch):
+    async with serving(tmp_path) as server, aio.Client(server.config.listen) as client:
+        jobs = aio.Queue("jobs", client=client, retry_delay="1h")
+        await jobs.put_many(range(5))
+        for _ in range(5):
+            await (await jobs.claim()).nack()
+        for stalled_ms, headline in ((10**9, "Failing: "), (0, "Stalled: ")):
+            monkeypatch.setattr(summary, "STALLED_MS", stalled_ms)
+            assert await asyncio.to_thread(run, ["--address", server.config.listen, "queue", "status", "jobs"]) == 0
+            status = capsys.readouterr().out
+            assert status.startswith(headline)
+            assert "Every recent job has failed" in status
+            assert "Restart them" not in status
+            assert "--time-limit" not in status
