@@ -54,7 +54,10 @@ def test_abandoned_request_counts_as_503_only_while_the_gateway_has_no_leader():
         sample = 'raftcoord_http_requests_total{{route="queue/claim",status="{}"}}'
         return [gateway.metric(sample.format(status)) for status in (499, 503)]
 
-    with LocalCluster(1) as cluster, GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway:
+    with (
+        LocalCluster(1) as cluster,
+        GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway,
+    ):
         gateway.ok("queue/size", {"name": "empty"})
         assert abandon_request() == [1, 0]
         cluster.kill(cluster.leader())

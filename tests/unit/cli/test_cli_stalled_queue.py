@@ -58,7 +58,10 @@ async def test_queue_status_says_that_every_job_fails(tmp_path, capsys, monkeypa
             await (await jobs.claim()).nack()
         for stalled_ms, headline in ((10**9, "Failing: "), (0, "Stalled: ")):
             monkeypatch.setattr(summary, "STALLED_MS", stalled_ms)
-            assert await asyncio.to_thread(run, ["--address", server.config.listen, "queue", "status", "jobs"]) == 0
+            assert (
+                await asyncio.to_thread(run, ["--address", server.config.listen, "queue", "status", "jobs"])
+                == 0
+            )
             status = capsys.readouterr().out
             assert status.startswith(headline)
             assert "Every recent job has failed" in status
