@@ -1,0 +1,1 @@
+"""The deploys that `test_application_changes.py` runs."""
