@@ -52,7 +52,12 @@ ROWS = [
     ("New enum member", "", primitives.enum_member, WrongType),
     ("New `NamedTuple` field", "", primitives.named_tuple_field, WrongType),
     ("New Celery task", "", partial(brokers.new_task, shop=CeleryShop), "tasks were discarded"),
-    ("Celery delivery limit", "", partial(brokers.delivery_limit, shop=CeleryShop, pauses=True), None),
+    (
+        "Celery delivery limit",
+        "",
+        partial(brokers.delivery_limit, shop=CeleryShop, pauses=True),
+        "limit stayed",
+    ),
     ("Celery beat entry", "", partial(brokers.beat_entry, shop=CeleryShop), None),
     ("New Dramatiq actor", "", partial(brokers.new_task, shop=DramatiqShop), "tasks were dead-lettered"),
     (

@@ -28,7 +28,8 @@ class BarrierBroken(Rejected, BrokenBarrierError):
 
     Cause: A party timed out, was canceled or lost its session, or a client called `abort` or `reset`.
 
-    Cure: Find out which party is missing, call `reset`, and have all parties wait again.
+    Cure: Find out which party is missing. Have one client call `reset`, and only then have all parties wait
+    again: a further `reset` fails the parties that are already waiting.
     """
 
 

@@ -23,6 +23,10 @@ def now():
     return asyncio.get_running_loop().time()
 
 
+def _wall_clock_ms():
+    return EPOCH_MS + round(now() * 1000)
+
+
 def connect(address):
     return aio.Client(address, set_as_default=False, **on_jumping_time({"session_ttl": 60}))
 
@@ -101,7 +105,7 @@ def in_virtual_time(deploy):
     """Turn `async def deploy(app, …)` into a function of a directory. Every job must be done exactly once."""
 
     async def main(directory, *arguments, **options):
-        with mock.patch.object(frontend, "wall_clock_ms", lambda: EPOCH_MS + round(now() * 1000)):
+        with mock.patch.object(frontend, "wall_clock_ms", _wall_clock_ms):
             async with serving(directory) as server, connect(server.config.listen) as client:
                 try:
                     async with asyncio.timeout(3600), asyncio.TaskGroup() as tasks:

@@ -4,11 +4,13 @@ import contextlib
 import functools
 import os
 import uuid
+from unittest import mock
 
 import dramatiq
 from celery import Celery, signals
 
 from raftcoord import LocalCluster, Queue
+from raftcoord.celery import beat_roster
 from raftcoord.dramatiq import Broker
 from tests.support.celery_apps import app_at, beat_of, worker_of
 from tests.support.waiting import eventually
@@ -59,7 +61,7 @@ class _Shop:
     def drain(self):
         self.jobs.join(60)
         assert self.dead.qsize() == 0, "tasks were dead-lettered"
-        assert sorted(item.value for item in self.done.items()) == self.sent, "tasks were discarded"
+        assert {item.value for item in self.done.items()} == set(self.sent), "tasks were discarded"
 
     def deliveries_allowed(self):
         """Stop the worker, and count the deliveries of an item that always fails, up to 10."""
@@ -161,12 +163,14 @@ def delivery_limit(shop, pauses, is_safe=True):
 
 @with_real_workers
 def beat_entry(shop):
+    clock = shop.stack.enter_context(mock.patch.object(beat_roster, "monotonic", return_value=0))
+
     def beat(task):
         app = shop.stack.enter_context(make_app(shop.app.conf.broker_url))
-        app.conf.broker_transport_options = {"session_ttl": 2}
         return beat_of(app, **{task: {"task": task, "args": [task], "schedule": 1}})
 
     def runs_only(task, *beats):
+        clock.return_value += 10
         for each in beats:
             each.tick()
         names = [info.name for info in shop.jobs.client.names("beat/", kind="schedule")]

@@ -1,4 +1,4 @@
-"""Each function deploys one change and rolls it back. With `is_safe=False`, it departs from the safe order."""
+"""Each function deploys one change and rolls it back. With `is_safe=False`, it takes an unsafe order."""
 
 import asyncio
 import enum
@@ -122,7 +122,10 @@ async def idle_expiry(app):
         await asyncio.sleep(2 * STEP_S)
         await app.stop("worker")
         await asyncio.sleep(15)
-        assert len([info async for info in app.client.names("idle")]) == survivors, (old, new)
+        assert len([info async for info in app.client.names() if info.name == "idle"]) == survivors, (
+            old,
+            new,
+        )
 
 
 def _caller(times, *arguments, **options):
