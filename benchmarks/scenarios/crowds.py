@@ -67,6 +67,7 @@ def crowds() -> Iterator[Crowd]:
         ("publishing 16 kB", topic.Read(NAME, 0, 1), topic.Publish(NAME, 1, len(LARGE), 0, [LARGE])),
         ("setting an event", event.Wait(NAME), event.Set(NAME)),
         ("closing a semaphore", semaphore.Acquire(NAME, 1), semaphore.Close(NAME)),
+        ("raising a semaphore's limit", semaphore.Acquire(NAME, 1), semaphore.Configure(NAME, MOST)),
         ("breaking a barrier", barrier.Arrive(NAME, MOST), barrier.Break(NAME)),
         ("completing a barrier", barrier.Arrive(NAME, MOST), barrier.Arrive(NAME, MOST)),
         ("raising a rate limit", limit.Take(NAME, 1, 1000, 1, 10**8), limit.Take(NAME, 10**5, 1000, 1, 0)),

@@ -35,8 +35,8 @@ type Semaphore struct {
 	call   grantCall
 }
 
-// NewSemaphore returns the semaphore with this name. All clients must pass the same maxLeases. It accepts
-// WithTTL.
+// NewSemaphore returns the semaphore with this name. All clients must pass the same maxLeases, until
+// `raftcoord semaphore configure` overrides it. It accepts WithTTL.
 func NewSemaphore(client *Client, name string, maxLeases int, options ...Option) *Semaphore {
 	body := object{"name": name, "max_leases": maxLeases}
 	return &Semaphore{client, client.newGrantCall("semaphore/acquire", body, options)}

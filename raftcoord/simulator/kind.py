@@ -27,7 +27,8 @@ class Call:
         waits: whether it blocks on other clients, and so needs a timeout.
         cancelled: whether its caller may cancel it; None means the same as `waits`.
         hold_ms: the values from which `Step.hold_ms` is drawn.
-        closes: whether it destroys an object. That weakens the checks, so fewer seeds include it.
+        closes: whether it destroys an object, or permanently changes its rules. That weakens the checks, so
+            fewer seeds include it.
     """
 
     name: str

@@ -163,6 +163,17 @@ def locks(log: Writer) -> None:
     log.send(other, semaphore.Close(C), lock.Acquire(wide[:1], wait=False))
 
 
+def leases(log: Writer) -> None:
+    """A semaphore's limit is raised for many waiters, and lowered before all of them are served."""
+    waiter, operator, other = log.sessions
+    log.send(waiter, *[semaphore.AcquireTimed(A, 1, unused_ttl_ms=1000)] * 4200)
+    log.commit()
+    log.send(operator, semaphore.Configure(A, 5000))
+    log.send(other, semaphore.Acquire(A, 2, wait=False), semaphore.Acquire(A, 2))
+    log.commit()
+    log.send(operator, semaphore.Configure(A, 4100))
+
+
 def permits(log: Writer) -> None:
     """The permits of many waiters are due together."""
     log.send(log.sessions[0], limit.Take(A, 10**6, 1000, 10**6, 10**6))
@@ -213,4 +224,5 @@ def logs() -> dict[str, Log]:
         "idle_turns": write(idle_turns, versions[""]),
         "timers at version 1": write(lambda log: timers(log, 10_000), 1),
         "cleanup at version 1": write(cleanup, 1),
+        **({"leases": write(leases, versions[""])} if versions[""] >= 8 else {}),
     }

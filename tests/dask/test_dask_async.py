@@ -67,6 +67,11 @@ def test_dask_locks_and_semaphore_exclude_holders_with_async_client(
             assert await seats.get_value() == 1
         with pytest.raises(ValueError, match="leases"):
             await Semaphore(3, name)
+        await seats.configure(max_leases=1)
+        async with await Semaphore(3, name):
+            await seats.register()
+            assert await seats.acquire(0) is False
+        assert await seats.get_value() == 0
         await seats.close()
         with pytest.raises(RuntimeError):
             await seats.acquire()

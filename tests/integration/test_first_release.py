@@ -14,9 +14,20 @@ from typing import Any, Final
 import pytest
 
 from jepsen_tests.releases import is_in_git_history, unpack
-from raftcoord import Admin, AuthenticationFailed, Client, Queue, RaftcoordError, Variable, __version__
+from raftcoord import (
+    Admin,
+    AuthenticationFailed,
+    Client,
+    Queue,
+    RaftcoordError,
+    Semaphore,
+    UnsupportedVersion,
+    Variable,
+    __version__,
+)
 from raftcoord.cli.app import run
 from raftcoord.client import follower_reads
+from raftcoord.protocol.versions import THIS_RELEASE
 from tests.integration.processes import CLI
 from tests.support.loopback import free_addresses
 from tests.support.waiting import eventually
@@ -25,6 +36,7 @@ pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[2]
 SECRET: Final = "a secret that nobody guesses"
+FINALIZED: Final = f"The cluster is now at version {THIS_RELEASE.max_version}."
 
 WORK: Final = """
 import sys, time
@@ -41,14 +53,14 @@ with Client(sys.argv[1], name="shop", session_ttl="1m") as client:
 # Each job's acknowledgment, its result and a counter commit together, under a lock that all workers share.
 JOBS: Final = """
 import sys
-from raftcoord import Client, Lock, Queue, Variable
+from raftcoord import Client, Lock, Queue, Semaphore, Variable
 
 with Client(sys.argv[1], session_ttl="5m", timeout="2m") as client:
     number = 0
     while not Variable("stop").get(default=False):
         Queue("jobs").put([sys.argv[2], number])
         number += 1
-        with Queue("jobs").claim() as claim, Lock("count") as lock:
+        with Queue("jobs").claim() as claim, Semaphore(3, "partner"), Lock("count") as lock:
             count = Variable("count").get(default=0)
 
             def finish(transaction):
@@ -58,6 +70,15 @@ with Client(sys.argv[1], session_ttl="5m", timeout="2m") as client:
 
             client.transact(finish)
     print(number)
+"""
+
+TAKE_ALL_LEASES: Final = """
+import sys
+from raftcoord import Client, Semaphore
+
+with Client(sys.argv[1]):
+    semaphore = Semaphore(3, "partner")
+    print(sum(semaphore.acquire(0) for _ in range(8)))
 """
 
 
@@ -102,6 +123,12 @@ class Deployment:
         if process is not None:
             process.terminate()
             assert process.wait(60) == 0, (self._folder / "output").read_text()[-3000:]
+
+    def wait_for_failure(self, name: str) -> str:
+        """Wait until a replica exits with an error, and return the output of all processes."""
+        assert self._processes[name].wait(60) != 0
+        del self._processes[name]
+        return (self._folder / "output").read_text()
 
     def kill(self) -> None:
         """Kill the remaining replicas."""
@@ -173,7 +200,7 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
                 assert eventually(site.is_healthy, 30)
                 count_follower_reads(reader)
             assert eventually(lambda: count_follower_reads(reader) > 0, 30)
-        assert "The cluster is now at version 7." in command(site, capsys, "upgrade")
+        assert FINALIZED in command(site, capsys, "upgrade")
         assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
 
         command(site, capsys, "auth", "observe", is_admin=True)
@@ -201,7 +228,14 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
         site.stop(name)
 
 
-def install_everywhere(site: Deployment, count: Variable[int], *, is_old: bool) -> None:
+def wait_for_jobs() -> None:
+    """Wait until the workers have finished 20 more jobs."""
+    count: Variable[int] = Variable("count")
+    target = count.get(timeout="1m") + 20
+    assert eventually(lambda: count.get() >= target, 60)
+
+
+def install_everywhere(site: Deployment, *, is_old: bool) -> None:
     """Restart each replica with a release, and let it commit jobs as the leader."""
     admin = Admin(site.address)
 
@@ -216,15 +250,15 @@ def install_everywhere(site: Deployment, count: Variable[int], *, is_old: bool) 
         site.start(name, "snapshot_log_entries = 100", is_old=is_old)
         assert run(["--address", site.address, "status", "--wait-caught-up", "2m"]) == 0
         assert eventually(partial(leads, name), 60)
-        target = count.get() + 20
-        assert eventually(lambda target=target: count.get() >= target, 60)
+        wait_for_jobs()
     releases = [status["version"] for status in admin.statuses().values()]
     assert releases == [site.old_release if is_old else __version__] * 3
     assert eventually(lambda: admin.verify().same == ("r1", "r2", "r3"), 60)
 
 
-@pytest.mark.parametrize("site", ["0.7.0", "0.8.0"], indirect=True)
-def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
+@contextlib.contextmanager
+def under_load(site: Deployment) -> Iterator[None]:
+    """Start the old release, run an old and a new worker during the block, and then check every job."""
     for name in ("r1", "r2", "r3"):
         site.start(name, is_old=True)
     assert eventually(site.is_healthy, 30)
@@ -235,10 +269,8 @@ def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
         for worker in workers.values():
             stack.enter_context(worker)
             stack.callback(worker.kill)
-        count: Variable[int] = Variable("count")
-        count.get(timeout="1m")
-        install_everywhere(site, count, is_old=False)
-        install_everywhere(site, count, is_old=True)
+        wait_for_jobs()
+        yield
 
         Variable("stop").set(True)
         outputs = {name: worker.communicate(timeout=60)[0] for name, worker in workers.items()}
@@ -247,8 +279,41 @@ def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
         jobs = [[name, number] for name, output in outputs.items() for number in range(int(output))]
         fences, results = zip(*Queue("results").get(batch=True), strict=True)
         assert sorted(results) == sorted(jobs), "a job was lost or finished twice"
-        assert count.get() == len(jobs), "two workers held the lock"
+        assert Variable("count").get() == len(jobs), "two workers held the lock"
         assert list(fences) == sorted(set(fences))
         assert Queue("jobs").unfinished() == 0
+
+
+@pytest.mark.parametrize("site", ["0.7.0", "0.8.0"], indirect=True)
+def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
+    with under_load(site):
+        install_everywhere(site, is_old=False)
+        install_everywhere(site, is_old=True)
+    for name in ("r1", "r2", "r3"):
+        site.stop(name)
+
+
+@pytest.mark.parametrize("site", ["0.9.1"], indirect=True)
+def test_old_clients_outlast_rollback_finalized_upgrade_and_semaphore_configure(
+    site: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with under_load(site):
+        partner = Semaphore("partner", 3)
+        for is_old in (False, True, False):
+            install_everywhere(site, is_old=is_old)
+            with pytest.raises(UnsupportedVersion):
+                partner.configure(max_leases=5)
+        assert FINALIZED in command(site, capsys, "upgrade")
+        for limit in (5, 1, 3, 4):
+            partner.configure(max_leases=limit)
+            wait_for_jobs()
+
+        site.start("r3", is_old=True)
+        assert "install raftcoord 0.10.0 or newer" in site.wait_for_failure("r3")
+        site.start("r3")
+        command(site, capsys, "status", "--wait-caught-up", "2m")
+        assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
+    with site.python("-c", TAKE_ALL_LEASES, site.address, is_old=True) as restarted:
+        assert restarted.communicate(timeout=60)[0] == b"4\n"
     for name in ("r1", "r2", "r3"):
         site.stop(name)

@@ -22,6 +22,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options import Options
 from raftcoord.objects.queue.replica.state import Queues
 from raftcoord.objects.semaphore import operations as semaphore
+from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store.operations import Commit, CommitInOrder
 from raftcoord.objects.store.state import Store
 from raftcoord.objects.topic import operations as topic
@@ -83,10 +84,24 @@ def on_broadcasts(rng: random.Random, fence: int) -> Operation[Any]:
     return rng.choice(3 * waits + changes)
 
 
+def on_semaphores(rng: random.Random, fence: int) -> Operation[Any]:
+    name, declared, wait = rng.choice(NAMES[1:]), rng.choice([1, 1, 1, 3]), rng.random() < 0.75
+    common = [
+        semaphore.Acquire(name, declared, stays=False, wait=wait),
+        semaphore.AcquireTimed(name, declared, unused_ttl_ms=2, wait=wait),
+        semaphore.Release(name, fence),
+    ]
+    configure = semaphore.Configure(name, rng.choice([1, 2, 6, 20]))
+    return rng.choice([*5 * common, configure, configure, semaphore.Close(name)])
+
+
+WORKLOADS = (on_queues, on_locks, on_queues, on_broadcasts, on_semaphores)
+
+
 class Run:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.choose = (on_queues, on_locks, on_queues, on_broadcasts)[seed % 4]
+        self.choose = WORKLOADS[seed % len(WORKLOADS)]
         self.machine, self.twin, self.oracle = Machine(KINDS), Machine(KINDS), Oracle()
         self.index = self.sequence = 0
         self.retries: list[Command[Any]] = []
@@ -100,6 +115,8 @@ class Run:
             return self.retries.pop(0)
         session, chance = rng.choice(sessions), rng.random()
         operation = self.choose(rng, min(session.holds, default=1))
+        if operation.since > self.machine.version:
+            return self.command()
         if chance < 0.06 and session.waits:
             operation = CloseSession() if chance < 0.02 else Cancel(rng.choice(list(session.waits)))
         return Command(session.id, self.sequence, max(0, self.sequence - 30), operation)
@@ -124,7 +141,7 @@ class Run:
     def play(self) -> None:
         knobs = {"served_per_batch": [0, 1, 2, 8], "released_per_batch": [2, 4, 1000]}
         with tuned({name: self.rng.choice(values) for name, values in knobs.items()}):
-            for version, batches in ((6, 8), (7, 50)):
+            for version, batches in ((6, 8), (7, 15), (8, 35)):
                 self.apply(by_leader(RaiseVersion(version, f"0.{version}.0")))
                 for _ in range(batches):
                     self.apply(*(self.command() for _ in range(self.rng.randrange(10))))
@@ -135,7 +152,7 @@ class Run:
             assert self.machine.next_deadline_ms() != 0
 
 
-@pytest.mark.parametrize("seed", range(4 * examples(60)))
+@pytest.mark.parametrize("seed", range(len(WORKLOADS) * examples(50)))
 def test_deferral_changes_no_order_and_gives_no_false_result(seed: int) -> None:
     Run(seed).play()
 
@@ -149,6 +166,8 @@ def test_deferral_changes_no_order_and_gives_no_false_result(seed: int) -> None:
         (Locks, "must_retry", 1),
         (Locks, "resume", 1),
         (Locks, "on_restored", 1),
+        (Semaphores, "must_retry", 4),
+        (Semaphores, "resume", 4),
         (Serving, "load", 0),
     ],
 )
@@ -157,4 +176,4 @@ def test_checks_notice_a_method_that_does_nothing(
 ) -> None:
     monkeypatch.setattr(owner, method, lambda *arguments: None)
     with pytest.raises(Violation):
-        [Run(seed).play() for seed in range(first_seed, 100, 4)]
+        [Run(seed).play() for seed in range(first_seed, 125, len(WORKLOADS))]

@@ -10,7 +10,7 @@
     pause +500                     advance the time before the next command
     due                            show the next deadline
     restored                       replace the machine with one restored from its snapshot
-    upgrade                        raise the cluster version from 1 (the initial version) to 3
+    upgrade 8                      raise the cluster version, which starts at 1 (default: to 3)
     counts                         show all nonzero counts
 
 Indented lines are output. `OK 3` is the result, `=> s2#1 OK 3` is a wait that the command completed, `ended
@@ -42,6 +42,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Blob, Blobs, Key, Name, Operation, WaitOperation, name_of
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 from tests.support.machine_harness import apply_beside_snapshot
 
 _INDENT = "    "
@@ -332,7 +333,10 @@ class Player:
             self.now_ms += int(words[1]) - 1
             return self._apply()
         if words[0] == "upgrade":
-            return self._apply(Command(0, 0, 0, RaiseVersion(3, "0.3.0")))
+            version = int(words[1]) if words[1:] else 3
+            return self._apply(
+                Command(0, 0, 0, RaiseVersion(version, THIS_RELEASE.first_releases[version - 1]))
+            )
         if words[0] == "expire":
             ids = [self.ids[label] for label in words[1:]]
             return self._apply(Command(0, 0, 0, sessions.ExpireSessions(ids)))

@@ -35,7 +35,7 @@ class Acquire(WaitOperation[Grant], tag=48):
     label: ClassVar[str] = "lock_acquire"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
-    is_deferrable: ClassVar[bool] = True
+    deferrable_since: ClassVar[int] = 7
     acquires_lock: ClassVar[bool] = True
     names: Annotated[list[Name], Meta(min_length=1, max_length=NAMES_MAX)]
     count: Annotated[int, Meta(ge=1, le=NAMES_MAX)] = 1

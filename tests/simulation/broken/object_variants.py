@@ -88,6 +88,22 @@ def semaphore_overbooked() -> Iterator[None]:
 
 
 @variant
+def configured_semaphore_uses_callers_limit() -> Iterator[None]:
+    """A semaphore whose limit was lowered still grants as many leases as the caller declares."""
+    acquire = Semaphores._acquire
+
+    def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
+        semaphore = self.table.get(operation.name)
+        if semaphore is not None and semaphore.max_leases <= len(semaphore.leases) < operation.max_leases:
+            self.context.touch(semaphore)
+            return OK, self._grant(semaphore, session)
+        return acquire(self, session, sequence, operation)
+
+    with patched(Semaphores, _acquire=broken):
+        yield
+
+
+@variant
 def ended_session_keeps_leases() -> Iterator[None]:
     """A session's leases stay held after it ends."""
     with patched(Semaphores, release=lambda self, sessions, holds: ()):
