@@ -54,6 +54,7 @@ def test_secret_rotation_fires_no_prometheus_alert(tmp_path: Path) -> None:
                 site.until_connected()  # or a slow start leaves `RaftcoordReplicaDown` pending
                 assert "RaftcoordLeaderChanges" not in site.firing()
         assert site.series("changes((max(raftcoord_term))[10m:1s])")[""] > 3  # since the first restart
+        time.sleep(3 * SCRAPE_S)  # the rules' windows still count the last samples of a slow start
         site.until_firing()
         end = time.monotonic() + 5
         while time.monotonic() < end:
