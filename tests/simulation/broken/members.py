@@ -353,7 +353,7 @@ def bootstrap_without_objection_period() -> Iterator[None]:
 def second_cluster_returns() -> Iterator[None]:
     """A replica that was stopped for bootstrapping a second cluster resumes it at the next start."""
     record = DataDirectory.record_exclusion
-    with patched(DataDirectory, record_exclusion=lambda folder, why: None if why else record(folder, why)):
+    with patched(DataDirectory, record_exclusion=lambda folder, why, _: None if why else record(folder, why)):
         yield
 
 
