@@ -59,6 +59,37 @@ def test_dramatiq_runs_messages_and_keeps_delayed_ones_in_cluster(broker):
     assert set(done) == {"soon", *range(50)}
 
 
+def test_dramatiq_delivers_by_clamped_broker_priority(broker, caplog):
+    mail = dramatiq.actor(lambda: None, actor_name="mail", broker=broker)
+    for priority in (-1, None, "urgent", "urgent", 0, 1, 8, 9, 255):
+        mail.send_with_options(broker_priority=priority)
+    items = Queue("queues/default", client=broker.client).get(batch=9)
+    order = [dramatiq.Message.decode(item).options["broker_priority"] for item in items]
+    assert order == [9, 255, 8, 1, -1, None, "urgent", "urgent", 0]
+    assert caplog.text.count("broker_priority_ignored actor='mail'") == 1
+
+
+def test_dramatiq_keeps_broker_priority_after_delay_retry_and_dead_letter(broker):
+    queue, tries = Queue("queues/default", client=broker.client), []
+
+    def priorities():
+        return [item.priority for item in queue.items()]
+
+    @dramatiq.actor(broker=broker)
+    def pay():
+        queue.pause()  # keeps the next attempt in the queue
+        tries.append(1)
+        raise KeyError
+
+    pay.send_with_options(broker_priority=7, delay=1)
+    assert eventually(lambda: priorities() == [7])
+    with working(broker):
+        assert eventually(lambda: tries and priorities() == [7])
+        queue.resume()
+        broker.join("default", timeout=WAIT_MS)
+    assert (broker.retry_dead_letters(), priorities()) == (1, [7])
+
+
 def test_dramatiq_dead_letters_exhausted_message_and_can_retry_it(broker):
     tries = []
 
