@@ -292,7 +292,7 @@ def test_celery_chord_get_polls_members_in_batch_without_watching_them(shop, sen
 
     with pytest.raises(KeyError):
         result.get(WAIT_S, on_interval=fail_a_member)
-    assert len(reads) == len(checks) + 2
+    assert len(reads) == len(checks) + 3  # including the first read of the chord's own result
     assert sent.count("variable_watch") == 1
     assert result.parent.get(WAIT_S, propagate=False, on_interval=lambda *_: finish(shop, members))[0] == 0
 

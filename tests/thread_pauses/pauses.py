@@ -88,4 +88,12 @@ def register_watch_late():
     waiting.ResultConsumer._watch = watch
 
 
-BROKEN_VARIANTS = {variant.__name__: variant for variant in (read_prefetch_limit_twice, register_watch_late)}
+def cancel_awaited_watch():
+    """An `AsyncResult` that is cleaned up cancels its task's watch, even if a wait has begun meanwhile."""
+    waiting.ResultConsumer.cancel_for = waiting.ResultConsumer._unwatch
+
+
+BROKEN_VARIANTS = {
+    variant.__name__: variant
+    for variant in (read_prefetch_limit_twice, register_watch_late, cancel_awaited_watch)
+}

@@ -27,6 +27,9 @@ def test_workload_is_exact_while_threads_pause(address, workload):
     [
         ("read_prefetch_limit_twice", "celery_worker", "count must be between 1 and 1000"),
         ("register_watch_late", "celery_results", "stalled after"),
+        pytest.param(
+            "cancel_awaited_watch", "celery_shared_waits", "stalled after", marks=pytest.mark.sampled
+        ),
     ],
 )
 def test_pauses_expose_race(address, variant, workload, symptom):

@@ -5,11 +5,13 @@ it, and watches that file. Celery's worker imports `app` from this module.
 """
 
 import collections
+import contextlib
 import logging
 import os
 import random
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -82,21 +84,58 @@ def celery_worker():
 
 
 def celery_results():
-    """Many threads wait for the results of one backend. Most results are stored first, and some later."""
-    results = [app.AsyncResult(f"task-{number}") for number in range(SIZE)]
-    in_threads(lambda result: app.backend.mark_as_done(result.id, result.id), results[: SIZE * 3 // 4])
+    """Many threads wait for the results of one backend. Most results are stored just as their wait begins."""
+    backend, results = app.backend, [app.AsyncResult(f"task-{number}") for number in range(SIZE)]
+    read_results = backend.read_results
+    in_threads(lambda result: backend.mark_as_done(result.id, result.id), results[::4])
+
+    def read_and_finish(task_ids, timeout_s):
+        try:
+            return read_results(task_ids, timeout_s)
+        finally:
+            backend.mark_as_done(task_ids[0], task_ids[0])
 
     def wait(result):
         pauses.pause_often()
         assert result.get() == result.id
         record("got", result.id)
 
-    with ThreadPoolExecutor(1) as storing:
-        stored = storing.map(
-            lambda late: app.backend.mark_as_done(late.id, late.id), results[SIZE * 3 // 4 :]
-        )
-        in_threads(wait, results)
-        list(stored)
+    backend.read_results = read_and_finish
+    in_threads(wait, results)
+
+
+def celery_shared_waits():
+    """Several threads use each task: three wait for it, one times out, and one polls and then finishes it."""
+    backend, clean_up = app.backend, app.backend.on_result_fulfilled
+
+    def clean_up_late(result):  # Celery has just found no other waiter, and its own code never pauses
+        time.sleep(pauses.PAUSE_S_MAX * (dice.random() ** 8 if result._cache else 1))
+        clean_up(result)
+
+    def wait(task_id, timeout=None):
+        assert app.AsyncResult(task_id, backend=backend).get(timeout) == task_id
+
+    def give_up(task_id):
+        with contextlib.suppress(celery.exceptions.TimeoutError):
+            wait(task_id, 0.001)
+
+    def finish(task_id):
+        app.AsyncResult(task_id, backend=backend)  # cleaned up at once
+        assert not app.AsyncResult(task_id, backend=backend).ready()
+        backend.mark_as_done(task_id, task_id)
+
+    def run(step):
+        action, task_id = step
+        pauses.pause_often()
+        action(task_id)
+        record(action.__name__, task_id)
+
+    backend.on_result_fulfilled = clean_up_late
+    dice, actions = random.Random(SEED), [wait, wait, wait, give_up, finish]
+    task_ids = [f"task-{number}" for number in range(SIZE // len(actions))]
+    in_threads(
+        run, [(action, task_id) for task_id in task_ids for action in dice.sample(actions, len(actions))]
+    )
 
 
 def dramatiq_worker():
