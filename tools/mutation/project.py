@@ -93,7 +93,7 @@ RAFTCOORD: Final = Project(
         "raftcoord/brokers": _integration("celery_transport", "celery_outages", "dramatiq_broker"),
         "raftcoord/celery": _integration("celery_*"),
         "raftcoord/cli": _integration("cli_*", "access", "backup"),
-        "raftcoord/client": (*_CLIENT, *_integration("faults")),
+        "raftcoord/client": (*_CLIENT, *_integration("faults", "variable_schema_changes")),
         "raftcoord/console": _integration("console_commands"),
         "raftcoord/dask": tuple(
             f"tests/dask/test_dask_{name}.py"
@@ -118,7 +118,7 @@ RAFTCOORD: Final = Project(
         "raftcoord/local": _integration("local_cluster", "client_local_discovery"),
         "raftcoord/machine": (),
         "raftcoord/members": _REPLICA,
-        "raftcoord/objects": (*_CLIENT, *_integration("pipelines", "transactions")),
+        "raftcoord/objects": (*_CLIENT, *_integration("pipelines", "transactions", "variable_schema_changes")),
         "raftcoord/peers": _REPLICA,
         "raftcoord/protocol": _integration("invalid_values"),
         "raftcoord/raft": _REPLICA,
