@@ -29,6 +29,7 @@ PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
 RUN_TWICE = ("docs/operations/backup-and-restore.md", "docs/operations/disaster-recovery.md")
 EXEMPT = {  # prefixes of commands that are not run here, with the reason
     **dict.fromkeys(("id raftcoord ", "runuser ", "test -s "), "`test_deployment.py` runs it"),
+    **dict.fromkeys(("mkdir /mnt/", "cp -a ", "ln -sT "), "`test_deployment.py` runs it"),
     "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
     "ln -sf ": "the tests already have a virtual environment",
     "install ": "`runbook.Host` sets up each host's directories, configuration and service",
@@ -38,7 +39,8 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "kubectl ": "`test_pods.py` runs it, in `make package`",
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
     "helm ": "`test_pods.py` runs it, in `make package`",
-    "echo ": "it is part of the Docker setup",
+    "old=$(kubectl ": "`test_pods.py` runs it, in `make package`",
+    **dict.fromkeys(("echo ", "grep -qs ", "new=", "old=$(sed "), "it is part of the Docker setup"),
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
     **dict.fromkeys(

@@ -118,7 +118,10 @@ RAFTCOORD: Final = Project(
         "raftcoord/local": _integration("local_cluster", "client_local_discovery"),
         "raftcoord/machine": (),
         "raftcoord/members": _REPLICA,
-        "raftcoord/objects": (*_CLIENT, *_integration("pipelines", "transactions", "variable_schema_changes")),
+        "raftcoord/objects": (
+            *_CLIENT,
+            *_integration("pipelines", "transactions", "variable_schema_changes"),
+        ),
         "raftcoord/peers": _REPLICA,
         "raftcoord/protocol": _integration("invalid_values"),
         "raftcoord/raft": _REPLICA,
