@@ -10,7 +10,8 @@ Invariants:
   3. Some handles are not counted: those of `raftcoord.dask.Queue` and release 0.7.0, and those that the store
      rejects. If the first counted handle finds items, it stays counted on behalf of such handles.
   4. The fraction `LEFT_OPEN` replaces the shares of an earlier scheduler's handles that were never closed.
-     It keeps the items, except from a reset. Release 0.8.0 sees a count other than 1, and keeps them too.
+     Only a program that owns its scheduler may discard it: by a reset, or if the queue is empty. For all
+     others it counts as a handle, because 0.9.x also stored it when a long-lived scheduler restarted.
 """
 
 from __future__ import annotations
@@ -66,14 +67,16 @@ class QueueCount:
                 pass
         return not (is_first and await self.queue.qsize())
 
-    async def release(self, *, is_reset: bool) -> tuple[float, list[Record]]:
+    async def release(self, *, is_owner: bool, is_reset: bool) -> tuple[float, list[Record]]:
         """Give back a share, and remove the queue if it was the last.
 
         Return the remaining count, and the records that the removed queue held.
         """
         async with self._lock:
             total, revision = await read_for_update(self._count, 0, None)
-            is_last = total == 1 or (total == 1 + LEFT_OPEN and (is_reset or not await self.queue.qsize()))
+            is_last = total == 1
+            if is_owner and total == 1 + LEFT_OPEN:
+                is_last = is_reset or not await self.queue.qsize()
             if is_last and await self._delete(revision):
                 return 0, await self.queue.remove()
             return await self._count.add(-1) if total >= 1 else total, []

@@ -1,6 +1,6 @@
 """The differential test of whole runs: how long names live, who shares them, and what a closed client ends.
 
-Each setup that the Dask guide recommends is compared with the plain Dask deployment whose names live as long.
+Each setup that the manual recommends is compared with the plain Dask deployment whose names live as long.
 The programs avoid the accepted differences of `differential.py`, so every outcome must be equal.
 """
 
@@ -19,13 +19,16 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import dask.config
 import distributed
 import yaml
 
 import raftcoord.dask
+from raftcoord.dask.shared_clients import shared_clients
 from raftcoord.local.ports import ReservedPort
+from raftcoord.sync.client import get_client, registry
 from tests.dask.dask_world import dask_client
 
 ROOT = Path(__file__).parents[2]
@@ -81,6 +84,20 @@ def long_lived_scheduler(variables=None, arguments=("scheduler",)):
         yield address
 
 
+@contextlib.contextmanager
+def without_plugin(store, workers=1):
+    """Yield a client in the README's setup, as in a process that has never created a plugin."""
+    raftcoord.dask.scopes.scopes.suggest(None, is_registered=False)
+    with (
+        mock.patch.dict(os.environ, RAFTCOORD_ADDRESS=store.address),
+        mock.patch.object(shared_clients, "_suggested", None),
+        mock.patch.object(registry, "fallback", None),
+        contextlib.closing(get_client()),  # the client of RAFTCOORD_ADDRESS would stay open until exit
+        dask_client(workers=workers) as client,
+    ):
+        yield client
+
+
 class Setup(NamedTuple):
     """`connect` starts one run, and is a context manager for its client. `module` has the classes."""
 
@@ -100,6 +117,7 @@ def setups(store, stack):
 
     shared = Setup(lambda: distributed.Client(plain, timeout=300))
     return {
+        "the import alone": (shared, Setup(lambda: without_plugin(store), "raftcoord.dask")),
         "the import": (shared, Setup(lambda: dask_client(plugin(namespace=namespace)), "raftcoord.dask")),
         "the plugin": (Setup(dask_client), Setup(lambda: dask_client(plugin(redirect=True)))),
         "a long-lived scheduler": (shared, Setup(lambda: with_client_file(strict))),

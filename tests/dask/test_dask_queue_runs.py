@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import pickle
 import subprocess
 import sys
 
+import dask.config
 import pytest
 from distributed import Queue
 
@@ -33,11 +36,13 @@ def put_in_task(client, queue):
     client.submit(lambda: (Queue(queue) if isinstance(queue, str) else queue).put(1), pure=False).result()
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
-def test_shutdown_finishes_only_closes_that_nothing_contradicts(run, is_remote, monkeypatch, caplog):
+def logged(caplog, event):
+    """Return the number of items that each record of `event` reports, by queue name."""
+    return {each.args[0][1]: each.args[1] for each in caplog.records if each.getMessage().startswith(event)}
+
+
+def test_shutdown_finishes_only_closes_that_nothing_contradicts(run, caplog):
     with run(workers=1) as client:
-        if is_remote:
-            monkeypatch.setattr(queue_shares, "_local_ledgers", {})
         passed, by_name, reopened = Queue("passed"), Queue("by name"), Queue("reopened")
         for queue in (passed, "by name", reopened, "never closed"):
             put_in_task(client, queue)
@@ -52,7 +57,58 @@ def test_shutdown_finishes_only_closes_that_nothing_contradicts(run, is_remote, 
         caplog.clear()
     assert sizes("passed", "by name", "reset at the end") == [0, 0, 0]
     assert sizes("reopened", "never closed", "left open") == [2, 1, 1]
-    assert [each in caplog.text for each in ("reopened", "left open", "never closed")] == [True, True, False]
+    assert logged(caplog, "dask_queue_kept").keys() >= {"reopened", "left open"}
+    assert "never closed" not in caplog.text
+    assert logged(caplog, "dask_queue_removed") == {"passed": 1, "by name": 1, "reset at the end": 1}
+
+
+@pytest.fixture
+def long_lived(raftcoord_cluster, name):
+    """Like `run`, but the scheduler's preload registers the plugin."""
+
+    @contextlib.contextmanager
+    def start(workers=0):
+        config = {f"distributed.{each}.preload": ["raftcoord.dask"] for each in ("scheduler", "client")}
+        config |= {"raftcoord.addresses": raftcoord_cluster.address, "raftcoord.namespace": name}
+        with dask.config.set(config | {"raftcoord.redirect": True}), dask_client(workers=workers) as client:
+            yield client
+
+    return start
+
+
+def test_restarts_of_a_long_lived_scheduler_and_idle_producers_keep_the_backlog(long_lived):
+    with long_lived(workers=1) as client:
+        passed = Queue("passed")
+        put_in_task(client, passed), put_in_task(client, "by name"), Queue("left open").put(1)
+        for queue in (passed, Queue("by name")):
+            queue.qsize(), queue.close()
+    for _ in range(2):
+        with long_lived():
+            for each in ("passed", "by name", "left open"):
+                Queue(each).close()
+                assert sizes(each) == [1]
+
+
+def test_stored_left_open_count_keeps_the_backlog_of_a_long_lived_scheduler(run, long_lived):
+    with run():  # stores the count that every clean shutdown of 0.9.x stored
+        Queue("backlog").put(1), Queue("drained").qsize()
+    with long_lived():
+        for each in ("backlog", "drained"):
+            Queue(each).close()
+            producer = Queue(each)
+            producer.put(2), producer.close()
+        assert sizes("backlog", "drained") == [2, 1]
+
+
+def test_each_removal_of_items_is_logged(raftcoord_cluster, caplog):
+    with dask_client(RaftcoordPlugin(raftcoord_cluster, redirect=True), workers=0):
+        caplog.set_level(logging.INFO, "raftcoord")  # a starting Dask cluster raises the handler's level
+        Queue("empty").close(), Queue("empty and open", maxsize=1), Queue("temporary").put(1)
+        for queue in (Queue("last handle"), ours.Queue("imported")):
+            queue.put(1), queue.put(2), queue.close()
+    expected = {"last handle": 2, "imported": 2, "temporary": 1}
+    eventually(lambda: len(logged(caplog, "dask_queue_removed")) == len(expected))
+    assert logged(caplog, "dask_queue_removed") == expected
 
 
 def test_only_an_unused_handle_of_a_client_resets_an_earlier_runs_queue(run, caplog):
