@@ -1,18 +1,22 @@
-"""The first example of the Dask guide gives the right total wherever a worker pauses beyond its TTL."""
+"""The examples of the Dask guide and the README give the right total through faults."""
 
 from __future__ import annotations
 
 import ctypes
 import itertools
+import os
 import re
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from distributed import Client
 
+import raftcoord
 from raftcoord.dask import Lock, RaftcoordPlugin, Variable
 from tests.dask.dask_world import start_dask
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +66,27 @@ def test_first_example_counts_each_task_once(raftcoord_cluster, name, tmp_path):
         assert total_of(not_idempotent, client, {BEFORE_RELEASE}, tmp_path / "b") > 285
 
 
-def test_readme_example_counts_every_page(client, name):
-    readme = (GUIDE.parents[2] / "README.md").read_text("utf-8")
-    example = re.search(r"```python\n(from raftcoord.dask .*?)```", readme, re.DOTALL)[1]
-    names = {}
-    exec(example.replace('("', f'("{name} '), names)
-    names["Variable"](f"{name} total").set(0)
-    client.gather(client.map(names["count"], range(8)))
-    assert names["Variable"](f"{name} total").get() == names["Queue"](f"{name} done").qsize() == 8
+def test_readme_program_counts_every_page_through_a_leader_kill(raftcoord_cluster, name, tmp_path):
+    def wait_for_a_task():
+        assert eventually(lambda: any(info.waiting for info in store.names()) or program.poll(), 300)
+
+    readme, script = (GUIDE.parents[2] / "README.md").read_text("utf-8"), tmp_path / "pages.py"
+    script.write_text(re.search(r"```python\n(from dask.*?)```", readme, re.DOTALL)[1], "utf-8")
+    variables = {"RAFTCOORD_ADDRESS": raftcoord_cluster.address, "DASK_RAFTCOORD__NAMESPACE": name}
+    options = {"env": os.environ | variables, "stdout": subprocess.PIPE, "text": True}
+    raftcoord_cluster.heal()
+    with raftcoord.Client(raftcoord_cluster.address, namespace=name, session_ttl=60) as store:
+        lock = raftcoord.Lock("total")
+        lock.acquire()
+        with subprocess.Popen([sys.executable, script], **options) as program:
+            try:
+                wait_for_a_task()
+                lock.release()
+                with lock:  # after the waiting tasks, so the kill comes in the middle of the job
+                    assert raftcoord.Variable("total").get() > 0
+                    raftcoord_cluster.kill(raftcoord_cluster.leader())
+                assert program.communicate(timeout=300)[0] == "100\n"
+                assert program.returncode == 0
+            finally:
+                program.kill()
+                raftcoord_cluster.heal()

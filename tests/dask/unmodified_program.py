@@ -1,4 +1,4 @@
-"""A Dask program that never imports raftcoord: the tutorial's jobs, then a lock held through a restart.
+"""A Dask program that never imports raftcoord: the tutorial's jobs, then a lock held through restarts.
 
     python unmodified_program.py SCHEDULER
 
@@ -47,14 +47,17 @@ def main():
             "received": dask_pubsub.received,
         }
         results = {name: job(client, lambda: ask("kill leader")) for name, job in jobs.items()}
-        Queue("jobs").put("a")
+        client.submit(lambda: Queue("jobs").put("a")).result()
         Event("go").set()
-        first = client.scheduler_info()["id"]
+        results["after"] = []
         with Lock("file"):
-            ask("kill scheduler")
-            while client.status != "running" or client.scheduler_info()["id"] == first:
-                time.sleep(0.01)
-            results["after"] = [client.submit(look).result(), look()]
+            for stop in ("SIGTERM", "SIGKILL"):
+                monitor, previous = Queue("jobs"), client.scheduler_info()["id"]
+                monitor.qsize(), monitor.close()
+                ask(f"{stop} scheduler")
+                while client.status != "running" or client.scheduler_info()["id"] == previous:
+                    time.sleep(0.01)
+                results["after"] += [client.submit(look, pure=False).result(), look()]
     print(json.dumps(results))
 
 
