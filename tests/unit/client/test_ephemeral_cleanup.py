@@ -14,7 +14,16 @@ from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import Code
 from tests.support.autojump_loop import let_pass
-from tests.support.fake_replica import Peer, answer, connected, lose_session, ok, scripted, welcome
+from tests.support.fake_replica import (
+    Peer,
+    answer,
+    connected,
+    lose_session,
+    ok,
+    scripted,
+    unconnected,
+    welcome,
+)
 
 LONG_SESSION = {"hello": lambda number, options: welcome(ttl_ms=600_000), "session_ttl": 600}
 
@@ -118,3 +127,19 @@ async def test_election_value_is_deleted_after_a_rejected_attempt(peer: Peer, cl
     peer.answers = scripted({})
     await let_pass(10)
     assert [delete.revision for delete in peer.asked(Delete)] == [17]  # never the next leader's value
+
+
+@connected(answers=scripted({Commit: lambda request: ok(request, [17])}))
+async def test_delete_of_overwritten_election_value_is_not_retried(peer: Peer, client: aio.Client) -> None:
+    async with aio.Election("n", "me", client):
+        peer.answers = scripted({Delete: lambda request: answer(request, Code.CONFLICT, [b"\x01", 18])})
+    await let_pass(10)
+    assert len(peer.asked(Delete)) == 1
+
+
+@unconnected(timeout="5s")
+async def test_cancelled_service_registration_without_a_session_leaves_no_retries(client: aio.Client) -> None:
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(aio.Service("web", client).register("host:1"), 1)
+    await let_pass(10)
+    assert client.core.background.is_at_rest
