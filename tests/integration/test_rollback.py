@@ -98,3 +98,17 @@ def test_backup_rotation_keeps_last_backup_before_rollback(
     paths[1].unlink()
     _prune_backups(rotation, paths[4])
     assert (list(tmp_path.iterdir()), capsys.readouterr().err) == ([paths[4]], "")
+
+
+def test_scheduled_backup_keeps_and_names_last_backup_before_rollback(files: Path, tmp_path: Path) -> None:
+    rotation = Rotation(str(tmp_path / "store.backup"), keep=1)
+    paths = [shutil.copy(files / f"{number}.backup", rotation.path_at(1000 * number)) for number in range(5)]
+    shutil.copytree(files / "forked", tmp_path / "cluster" / "replica-0" / "data")
+    with LocalCluster(
+        1, tmp_path / "cluster", backup_dir=str(tmp_path), backup_every_s=1, backup_keep=1
+    ) as cluster:
+        deadline = time.monotonic() + 60
+        while f"keeping {paths[1]}" not in cluster.logs(0):
+            assert time.monotonic() < deadline, cluster.logs(0)
+            time.sleep(0.05)
+    assert [path for path in paths if path.exists()] == paths[1:3]
