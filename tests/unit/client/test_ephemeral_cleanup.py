@@ -14,16 +14,7 @@ from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import Code
 from tests.support.autojump_loop import let_pass
-from tests.support.fake_replica import (
-    Peer,
-    answer,
-    connected,
-    lose_session,
-    ok,
-    scripted,
-    unconnected,
-    welcome,
-)
+from tests.support.fake_replica import Peer, answer, connected, lose_session, ok, scripted, welcome
 
 LONG_SESSION = {"hello": lambda number, options: welcome(ttl_ms=600_000), "session_ttl": 600}
 
@@ -137,9 +128,12 @@ async def test_delete_of_overwritten_election_value_is_not_retried(peer: Peer, c
     assert len(peer.asked(Delete)) == 1
 
 
-@unconnected(timeout="5s")
-async def test_cancelled_service_registration_without_a_session_leaves_no_retries(client: aio.Client) -> None:
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(aio.Service("web", client).register("host:1"), 1)
-    await let_pass(10)
-    assert client.core.background.is_at_rest
+@connected(timeout="5s")
+async def test_service_leave_stops_retrying_without_a_session(peer: Peer, client: aio.Client) -> None:
+    service = await aio.Service("web", client).register("host:1")
+    async with outage(peer):
+        await let_pass(20)  # the session expires
+        with pytest.raises(TimeoutError):
+            await service.leave(1)
+        await let_pass(10)
+        assert client.core.background.is_at_rest
