@@ -24,11 +24,11 @@ cp /opt/source/cluster/raftcoord.service .
 sed "s/^secret = \"\"/secret = \"$(openssl rand -hex 32)\"/" /opt/source/cluster/replica.example.toml \
     > raftcoord.toml
 echo 127.0.0.1 localhost > /etc/hosts
-mkdir -p /var/backups
+mkdir -p /var/backups /media
 ip link add lan type bridge; ip link set lan up
 for n in 1 2 3; do
     echo "10.9.0.$n host$n.example.org host$n" >> /etc/hosts
-    mkdir -p host$n/{lib,backups,mnt/{ssd,nvme}}
+    mkdir -p host$n/{lib,backups,media/{ssd,nvme}}
     ip netns add host$n
     ip link add v$n type veth peer name eth0 netns host$n; ip link set v$n master lan up
     ip -n host$n address add 10.9.0.$n/24 dev eth0
@@ -50,7 +50,7 @@ on() { # HOST COMMANDS
     echo "host$1\$ $2"
     ip netns exec host$1 unshare --mount --uts bash -e -o pipefail -c "hostname host$1
         mount --bind /srv/host$1/lib /var/lib; mount --bind /srv/host$1/backups /var/backups
-        mount --bind /srv/host$1/mnt /mnt; [ ! -d /srv/host$1/etc ] || mount --bind /srv/host$1/etc /etc
+        mount --bind /srv/host$1/media /media; [ ! -d /srv/host$1/etc ] || mount --bind /srv/host$1/etc /etc
         $2" && cmp raftcoord.toml /etc/raftcoord.toml || { tail -n 12 host?/log; exit 1; }
 }
 raftcoord serve --help > /dev/null  # compiles
@@ -220,8 +220,8 @@ def test_certificate_and_ca_rotation_runbook_works_twice(tmp_path: Path) -> None
 def test_data_directory_move_runbook_works_twice(tmp_path: Path) -> None:
     rounds = []
     for disk in ("ssd", "ssd", "nvme"):  # the second run must change nothing
-        move = commands("membership", "ln -s").replace("/mnt/ssd", f"/mnt/{disk}")
-        is_in_use = f"ls -l /proc/$(< host1/pid)/fd | grep /mnt/{disk}/raftcoord/"
+        move = commands("membership", "ln -s").replace("/media/ssd", f"/media/{disk}")
+        is_in_use = f"ls -l /proc/$(< host1/pid)/fd | grep /media/{disk}/raftcoord/"
         # A replica that lost its data would catch up too, but with a new identity.
         identity = (
             'raftcoord status --json --config /etc/raftcoord.toml | grep -o \'"identity": *"[^"]*\' | sort'

@@ -79,6 +79,7 @@ async def test_secret_that_leader_rejects_is_not_reported_as_missing_leader(tmp_
         assert await obstacles(admin) == [
             f"Cannot check {leader.config.name} ({leader.config.listen}: {WRONG_SECRET})"
         ]
+        await until(lambda: denials(leader) > 0)
         for server in (restarted, follower):
             with pytest.raises(AuthenticationFailed, match="`secret` does not match"):
                 await asyncio.to_thread(Admin(server.config.listen, secret=NEW).tokens)
@@ -89,7 +90,6 @@ async def test_secret_that_follower_rejects_is_not_reported_as_lag(tmp_path: Pat
         assert await obstacles(Admin(leader.config.listen, secret=OLD)) == [
             f"Cannot check {restarted.config.name} ({restarted.config.listen}: {WRONG_SECRET})"
         ]
-        await until(lambda: denials(restarted) > 0)
 
 
 async def test_rejection_by_minority_of_addresses_is_reported_as_outage(tmp_path: Path) -> None:
