@@ -113,6 +113,6 @@ class QueueCount:
                 "dask_queue_kept queue=%r items=%d text=%r",
                 self.queue.name,
                 size,
-                "another handle was not closed, so the items stay, and may reach the next run. To delete "
-                "them, call raftcoord.dask.Queue(name).close()",
+                "another handle was not closed, so the items stay, and may reach the next run. Once no "
+                "client uses the queue, delete them with raftcoord.dask.Queue(name).close()",
             )
