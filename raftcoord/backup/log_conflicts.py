@@ -7,11 +7,32 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from raftcoord.backup.offline_reader import OfflineReplica
 from raftcoord.storage.journal.memory_log import COMMAND, NO_OP, UNCOMMITTED_COMMANDS_MAX, Entry
 
 
-def has_conflict(chosen: OfflineReplica, other: OfflineReplica) -> bool:
+def find_conflicts(chosen: OfflineReplica, replicas: Sequence[OfflineReplica]) -> list[OfflineReplica]:
+    """Return the replicas whose history has forked from the chosen log."""
+    others, ours = [each for each in replicas if each is not chosen], _entries_by_index(chosen)
+    # A log whose last entry is in the chosen log is a prefix of it, and may have what that has compacted.
+    prefixes = [
+        each
+        for each in others
+        if each.last[1] in ours and ours[each.last[1]][2] == each.last[0] and not _has_conflict(chosen, each)
+    ]
+    longest = min((chosen, *prefixes), key=lambda each: min(_entries_by_index(each)))
+    logs = [chosen] if longest is chosen else [chosen, longest]
+    return [each for each in others if any(_has_conflict(log, each) for log in logs)]
+
+
+def is_comparable(chosen: OfflineReplica, other: OfflineReplica) -> bool:
+    """Whether the chosen log reaches back to an entry that `other` proves to be committed."""
+    return min(_entries_by_index(chosen)) <= _proven_commit_index(other)
+
+
+def _has_conflict(chosen: OfflineReplica, other: OfflineReplica) -> bool:
     """Whether `other` has a committed entry that `chosen` lacks, or a different entry of the same term."""
     ours, theirs, commit = _entries_by_index(chosen), _entries_by_index(other), _proven_commit_index(other)
     if not (chosen.has_data and other.has_data):
