@@ -99,6 +99,17 @@ async def test_rejection_by_minority_of_addresses_is_reported_as_outage(tmp_path
             await asyncio.to_thread(admin.ask_leader, "token_list", timeout=0.3)
 
 
+async def test_leader_that_accepts_secret_outweighs_other_rejections(tmp_path: Path) -> None:
+    foreign = free_address()  # the leader's advertised address leads to another cluster from here
+    async with (
+        serving(tmp_path / "own", secret=NEW, advertise=foreign) as own,
+        serving(tmp_path / "a", secret=OLD, listen=foreign),
+        serving(tmp_path / "b", secret=OLD) as other,
+    ):
+        admin = Admin([own.config.listen, foreign, other.config.listen], secret=NEW)
+        assert await asyncio.to_thread(admin.ask_leader, "token_list") == []
+
+
 async def test_rotated_token_is_counted_and_audited_but_sends_no_proof(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
