@@ -105,11 +105,12 @@ def celery_results():
 
 
 def celery_shared_waits():
-    """Several threads use each task: three wait for it, one times out, and one polls and then finishes it."""
-    backend, clean_up = app.backend, app.backend.on_result_fulfilled
+    """Several threads use each task: they wait for it, time out, or poll it and then finish it."""
+    backend, clean_up, dice = app.backend, app.backend.on_result_fulfilled, random.Random(SEED)
 
     def clean_up_late(result):  # Celery has just found no other waiter, and its own code never pauses
-        time.sleep(pauses.PAUSE_S_MAX * (dice.random() ** 8 if result._cache else 1))
+        if result._cache is None:
+            time.sleep(5 * pauses.PAUSE_S_MAX * dice.random())
         clean_up(result)
 
     def wait(task_id, timeout=None):
@@ -120,7 +121,7 @@ def celery_shared_waits():
             wait(task_id, 0.001)
 
     def finish(task_id):
-        app.AsyncResult(task_id, backend=backend)  # cleaned up at once
+        backend.remove_pending_result(app.AsyncResult(task_id, backend=backend))  # as its `__del__` does
         assert not app.AsyncResult(task_id, backend=backend).ready()
         backend.mark_as_done(task_id, task_id)
 
@@ -130,12 +131,12 @@ def celery_shared_waits():
         action(task_id)
         record(action.__name__, task_id)
 
+    # Some tasks have a single wait, because a second wait would replace a watch that the first has lost.
+    mixes = [(finish, wait), (finish, wait), (wait, give_up, finish), (give_up, wait, finish, wait, wait)]
+    steps = [(action, f"task-{number}") for number in range(SIZE // 3) for action in dice.choice(mixes)]
     backend.on_result_fulfilled = clean_up_late
-    dice, actions = random.Random(SEED), [wait, wait, wait, give_up, finish]
-    task_ids = [f"task-{number}" for number in range(SIZE // len(actions))]
-    in_threads(
-        run, [(action, task_id) for task_id in task_ids for action in dice.sample(actions, len(actions))]
-    )
+    in_threads(run, steps)
+    backend.on_result_fulfilled = clean_up
 
 
 def dramatiq_worker():
