@@ -114,6 +114,15 @@ def test_unhashable_inputs_are_decided_like_strings(make_input, amount_of, total
     assert outcome(str, int)[0] is (Verdict.NOT_LINEARIZABLE if total == 1 else Verdict.LINEARIZABLE)
 
 
+def test_grouping_unhashable_inputs_never_costs_a_verdict():
+    model = AnyInputCounter(lambda call: call["add"])
+    history = in_turn(*({"add": n} for n in (1, 2, 1, 3)), ({"add": 0}, 6))
+    assert check(model, history).steps > 18  # grouping changes the order of the search, here for the worse
+    result = check(model, history, steps_max=18)
+    assert (result.verdict, result.steps) == (Verdict.LINEARIZABLE, 18)
+    assert check(model, history, steps_max=17).verdict is Verdict.UNDECIDED
+
+
 def test_inputs_that_cannot_be_compared_are_not_twins():
     calls = [{"add": np.array([n, 0])} for n in (1, 2, 4)]
     assert check(AnyInputCounter(lambda call: int(call["add"][0])), in_turn(*calls[:2], (calls[2], 6)))

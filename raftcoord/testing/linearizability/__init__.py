@@ -16,6 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
+import copy
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import TypeVar
@@ -83,7 +84,18 @@ def partition(
 def _search_model(model: Model, history: History, budget: Budget) -> Finding:
     rules = ModelRules(model, history)
     try:
-        return Search(history, rules, budget).run()
+        first = Search(history, rules, copy.copy(budget)).run()
+        if first.verdict is not Verdict.UNDECIDED:
+            return first
+        # Twins change the order of the search, which can cost steps. For compatibility, a limit that is
+        # enough without unhashable twins must still decide the history.
+        ungrouped = ModelRules(model, history, only_hashable=True)
+        if ungrouped.twins == rules.twins:
+            return first
+        second = Search(history, ungrouped, budget).run()
+        if second.verdict is Verdict.UNDECIDED:
+            return first
+        return second._replace(steps=min(first.steps + second.steps, budget.steps_max))
     except TypeError as error:
         error.add_note("A model's states must be hashable, and its step() must return a list of states.")
         raise
