@@ -17,19 +17,21 @@ def find_conflicts(chosen: OfflineReplica, replicas: Sequence[OfflineReplica]) -
     """Return the replicas whose history has forked from the chosen log."""
     others, ours = [each for each in replicas if each is not chosen], _entries_by_index(chosen)
     # A log whose last entry is in the chosen log is a prefix of it, and may have what that has compacted.
-    prefixes = [
-        each
-        for each in others
-        if each.last[1] in ours and ours[each.last[1]][2] == each.last[0] and not _has_conflict(chosen, each)
-    ]
+    prefixes = [each for each in others if _ends_in(ours, each) and not _has_conflict(chosen, each)]
     longest = min((chosen, *prefixes), key=lambda each: min(_entries_by_index(each)))
     logs = [chosen] if longest is chosen else [chosen, longest]
     return [each for each in others if any(_has_conflict(log, each) for log in logs)]
 
 
 def is_comparable(chosen: OfflineReplica, other: OfflineReplica) -> bool:
-    """Whether the chosen log reaches back to an entry that `other` proves to be committed."""
-    return min(_entries_by_index(chosen)) <= _proven_commit_index(other)
+    """Whether the chosen log has the last entry of `other`, or reaches back to its committed entries."""
+    ours = _entries_by_index(chosen)
+    return _ends_in(ours, other) or min(ours) <= _proven_commit_index(other)
+
+
+def _ends_in(entries: dict[int, Entry], replica: OfflineReplica) -> bool:
+    term, index = replica.last
+    return index in entries and entries[index][2] == term
 
 
 def _has_conflict(chosen: OfflineReplica, other: OfflineReplica) -> bool:
