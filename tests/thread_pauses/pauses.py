@@ -8,6 +8,7 @@ import random
 import sys
 import threading
 import time
+from concurrent.futures import Future
 
 from raftcoord.brokers import prefetch
 from raftcoord.celery import waiting
@@ -82,8 +83,11 @@ def register_watch_late():
         self._wanted.pop(task_id, None)
         if task_id not in self._watches:
             variable = self.backend.variable(self.backend.get_key_for_task(task_id))
-            loop = self._watch_loop(task_id, variable, is_time_sliced=is_time_sliced)
-            self._watches[task_id] = waiting.submit_background(loop)
+            handle: Future[None] = Future()
+            loop = self._watch_loop(task_id, handle, variable, is_time_sliced=is_time_sliced)
+            watch = waiting.submit_background(loop)
+            handle.add_done_callback(lambda _: watch.cancel())
+            self._watches[task_id] = handle
 
     waiting.ResultConsumer._watch = watch
 
