@@ -199,9 +199,8 @@ def test_recovery_after_quorum_loss_keeps_acknowledged_writes(tmp_path: Path) ->
     before = files_in(old)
     with compare_data_directories([data_of(old, index) for index in others]) as comparison:
         assert comparison.has_all_acknowledged_writes
-        assert (
-            "no acknowledged write is missing: the data directories of 2 of 3 members" in comparison.verdict
-        )
+        assert comparison.verdict.startswith("No acknowledged write was lost, unless")
+        assert "the data directories of 2 of 3 members" in comparison.verdict
         recover(comparison.most_up_to_date, data_of(tmp_path / "two"), NAME)
     with compare_data_directories([data_of(old, leader)]) as comparison:
         assert not comparison.has_all_acknowledged_writes

@@ -69,7 +69,7 @@ def test_recover_prefers_newest_term_over_longest_log(tmp_path: Path) -> None:
     with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
         assert (comparison.most_up_to_date.id, comparison.most_up_to_date.last) == ("r2", (2, 3))
         assert comparison.verdict == (
-            "Unless a directory is outdated or was ever rolled back, no acknowledged write is missing: the "
+            "No acknowledged write was lost, unless a directory is outdated or was ever rolled back: the "
             "data directories of 2 of 3 members were compared, and they are intact."
         )
         made = recover(comparison.most_up_to_date, str(tmp_path / "new"), "r9", now_ms=NOW_MS)
