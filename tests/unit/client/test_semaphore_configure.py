@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord import InconsistentMaxLeases, SemaphoreClosed, UnsupportedVersion, aio
+from raftcoord import InconsistentMaxLeases, LimitReached, SemaphoreClosed, UnsupportedVersion, aio
 from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.testing.raft_checks.probe import size_of_store
 from tests.support.fake_replica import Peer, unconnected
 from tests.support.machine_replica import harness_at, serve
 
@@ -20,7 +21,7 @@ async def capacity(semaphore):
 
 @unconnected()
 async def test_following_the_advice_keeps_old_and_new_code_working(peer: Peer, client):
-    serve(peer, harness_at())
+    harness = serve(peer, harness_at())
     old, new = aio.Semaphore("s", 3, client), aio.Semaphore("s", 5, client)
     assert await capacity(old) == 3
     with pytest.raises(InconsistentMaxLeases, match="configure") as caught:
@@ -30,6 +31,7 @@ async def test_following_the_advice_keeps_old_and_new_code_working(peer: Peer, c
         await new.configure(max_leases=limit)
         assert [await capacity(old), await capacity(new)] == [limit, limit]
     assert (old.max_leases, new.max_leases) == (3, 5)
+    assert harness.machine.store_bytes == size_of_store(harness.machine)
 
 
 @pytest.mark.parametrize("options", [{}, {"name": "s", "unused_ttl": "1s"}], ids=["unnamed", "ttl"])
@@ -79,3 +81,13 @@ async def test_closed_handle_does_not_create_the_semaphore_again(peer: Peer, cli
     with pytest.raises(SemaphoreClosed):
         await semaphore.configure(max_leases=5)
     assert await semaphore.status() is None
+
+
+@unconnected()
+async def test_object_limit_refuses_only_a_new_semaphore(peer: Peer, client, monkeypatch):
+    monkeypatch.setattr("raftcoord.machine.object_kind.OBJECTS_PER_KIND_MAX", 1)
+    serve(peer, harness_at())
+    for limit in (2, 3):
+        await aio.Semaphore("s", 1, client).configure(max_leases=limit)
+    with pytest.raises(LimitReached):
+        await aio.Semaphore("t", 1, client).configure(max_leases=2)
