@@ -9,7 +9,8 @@ Invariants:
   2. A beat keeps its rank when it loses its session, and a takeover waits for `TAKEOVER_TTLS` session TTLs.
      Neither an outage nor a quick restart of the newest beat undoes a deploy.
   3. A sync that was interrupted, or that overlapped another sync, leaves no valid digest, so it is repeated.
-  4. If the cluster refuses the roster's variables, beat works without takeovers.
+  4. If the cluster refuses the roster's variables, beat works without takeovers. A beat that lacks the
+     permission to register does not retry, because each denial is audited and fires an alert.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Final
 
 from celery.utils.log import get_logger
 
-from raftcoord import AccessDenied, Client, RaftcoordError, StoreFull, Variable
+from raftcoord import AccessDenied, Client, RaftcoordError, Rejected, Variable
 from raftcoord.brokers.quota import using_reserve
 
 logger = get_logger(__name__)
@@ -49,10 +50,11 @@ class Roster:
         self._check_at_s = 0.0
         self._take_over_at_s: float | None = None
         self._has_warned = False
+        self._is_denied = False
 
     def join(self) -> None:
         """Register as the newest beat."""
-        self._rank = None
+        self._rank, self._is_denied = None, False
         with self._unless_refused():
             self._register()
 
@@ -78,7 +80,7 @@ class Roster:
     def should_take_over(self) -> bool:
         """Return whether this beat must store its entries again (invariants 1 and 2)."""
         now_s = monotonic()
-        if now_s < self._check_at_s:
+        if self._is_denied or now_s < self._check_at_s:
             return False
         take_over_at_s, self._take_over_at_s = self._take_over_at_s, None  # an error restarts the delay
         is_successor = False
@@ -113,7 +115,8 @@ class Roster:
         try:
             with using_reserve():
                 yield
-        except (AccessDenied, StoreFull) as error:
+        except Rejected as error:
+            self._is_denied = self._rank is None and isinstance(error, AccessDenied)
             if not self._has_warned:
                 logger.warning("beat: Cannot track the running beats, so takeovers may not work: %s", error)
             self._has_warned = True

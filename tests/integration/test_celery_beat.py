@@ -152,11 +152,25 @@ def test_beat_removes_entry_although_full_store_refuses_its_registration(small_c
 def test_beat_works_with_token_that_forbids_its_registration(run, caplog):
     with LocalCluster(1) as cluster:
         prefixes = [f"shop/{prefix}/" for prefix in ("beat", "sent", "queues", "bindings")]
-        token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=prefixes)
+        admin = Admin(cluster.address, secret=cluster.secret)
+        token = admin.add_token("shop", write=prefixes)
         url = f"raftcoord://:{token}@{cluster.address}/shop"
         with app_at(cluster.address, lambda _: make_shop(url)) as app, beat_of(app, prices=HOURLY) as beat:
-            run(60, beat)
+            run(900, beat)
             assert (scheduled(app), caplog.text.count("Cannot track")) == (["prices"], 1)
+            assert [denial.times for denial in admin.last_refusals()] == [1]
+
+
+@pytest.mark.slow
+def test_beat_outlives_its_token(run, caplog):
+    with LocalCluster(1) as cluster:
+        admin = Admin(cluster.address, secret=cluster.secret)
+        url = f"raftcoord://:{admin.add_token('shop', write=['shop/'])}@{cluster.address}/shop"
+        with app_at(cluster.address, lambda _: make_shop(url)) as app, beat_of(app, prices=HOURLY) as beat:
+            beat.tick()
+            admin.remove_token("shop")
+            run(60, beat)
+            assert caplog.text.count("Cannot track") == 1
 
 
 def test_only_beat_that_wins_run_calls_overridden_apply_async(app, start, caplog, monkeypatch):
