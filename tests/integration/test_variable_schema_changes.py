@@ -153,9 +153,16 @@ def test_erased_field_is_logged_once_per_type_and_field(cluster, api, caplog):
             assert await done(old.update(lambda value: replace(value, rate=2), default=Old(0))) == Old(2)
             assert await done(api.Variable(old.name, client).get()) == {"rate": 2}
         assert await done((await holding(c="secret")).compare_and_set(Old(1), Old(2)))
+        assert await require(await holding(d="secret"), Old(1), Old(2))
+        old = await holding(kept="secret")
+        await done(client.transact(lambda tx: tx.require(old, Old(1))))
+        with pytest.raises(Conflict):
+            await done(
+                client.transact(lambda tx: [tx.set(old, Old(3)), *(tx.require(old, Old(n)) for n in (1, 2))])
+            )
 
     play(cluster, api, scenario)
-    assert erased(caplog) == [("Old", "a"), ("Old", "b"), ("Old", "c")]
+    assert erased(caplog) == [("Old", "a"), ("Old", "b"), ("Old", "c"), ("Old", "d")]
     assert "secret" not in caplog.text
 
 
