@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import raftcoord
 from raftcoord import (
     Client,
     InconsistentCount,
@@ -119,6 +120,23 @@ def test_every_stored_option_has_a_row():
         for name in names.split()
         for option in OPTIONS_BY_TITLE[title]
     }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", ["docs/operations/changing-an-application.md"])  # for test_discovery.py
+def test_sample_lets_old_and_new_code_run_together(page):
+    [sample] = re.findall(r"(?s)```python\n(.*?)```", (DOCS.parent / page).read_text("utf-8"))
+
+    def work(max_leases, deliveries_max):
+        with raftcoord.Semaphore(max_leases, "downloads"):
+            Queue("jobs", deliveries_max=deliveries_max, dead_letter="failed").put("job")
+
+    with LocalCluster(1) as cluster, Client(cluster.address):
+        work(3, 5)
+        exec(sample, {"raftcoord": raftcoord})
+        work(5, 10)
+        work(3, 5)
+        assert raftcoord.Semaphore(name="downloads").status().max_leases == 5
 
 
 @pytest.mark.slow
