@@ -30,15 +30,20 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import (
     ALL,
     PAGE_ITEMS_MAX,
+    Ack,
+    Claim,
     Close,
     Configure,
     Get,
     ItemsPlaced,
+    Nack,
     Place,
     Put,
+    PutMapped,
     Resume,
+    Summarize,
 )
-from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX
+from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX, OptionMap
 from raftcoord.objects.queue.replica import state as queue_state
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
@@ -50,7 +55,7 @@ from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.simulator.kinds import MODELS
 from raftcoord.simulator.kinds.queue_model import Queues
-from raftcoord.simulator.model.store import Model, OperationResult, Session, Wait, compare
+from raftcoord.simulator.model.store import Model, OperationResult, Session, Wait, compare, matches_read
 from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from raftcoord.testing.raft_checks.probe import size_of_store
 from tests.property.machine_actions import (
@@ -317,6 +322,23 @@ def test_loan_from_closed_queue_is_dropped_with_its_session() -> None:
         both.step(Act(0, 0, Acked(100, ()), Template(type(operation), fields), 0))  # confirms no result
     both.finish()
     assert both.model.of(Queues).dropped == [b"\x01"]
+
+
+@pytest.mark.parametrize(("deliveries_max", "jobs"), [(1, 3), (9, 5)])
+def test_model_allows_unfinished_time_only_during_a_failure_streak(deliveries_max: int, jobs: int) -> None:
+    both, read = Comparison(), Summarize(b"a")
+
+    def send(operation: Any) -> None:
+        fields = tuple(structs.asdict(operation).items())
+        both.step(Act(0, 0, Acked(1, ()), Template(type(operation), fields), 0))
+
+    for number, outcome in enumerate([Nack] * jobs + [Ack], 1):
+        send(PutMapped(b"a", [b"\x01"], OptionMap(deliveries_max=deliveries_max)))
+        send(Claim(b"a"))
+        send(outcome(b"a", both.last_number))
+        code, found = both.machine.query(read)
+        is_allowed = matches_read(both.model.read(read), (code, found._replace(unfinished_ms=1)))
+        assert is_allowed == (found.unfinished_ms is not None) == (number == jobs)
 
 
 @pytest.mark.parametrize(("handler", "payload"), [("_pause", True), ("_configure", None), ("_close", True)])

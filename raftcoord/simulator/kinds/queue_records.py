@@ -45,6 +45,7 @@ class Queue:
     is_paused: bool = False
     replaced: list[tuple[str, Any]] = field(default_factory=list)  # option values, oldest first
     revoked: list[Number] = field(default_factory=list)  # the fencing tokens of revoked claims
+    failure_streak: int = 0  # an upper bound: a replica that loads a snapshot counts from 0
 
     @property
     def deliverable(self) -> list[Item]:
@@ -116,3 +117,4 @@ class Readable(NamedTuple):
     claims: Sequence[list[Any]] = ()  # the fields of `ListedClaim`
     is_paused: bool = False
     options: dict[str, Any] | None = None
+    may_be_failing: bool = False
