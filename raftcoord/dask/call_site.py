@@ -19,8 +19,8 @@ import functools
 import inspect
 import itertools
 import linecache
-from collections.abc import Mapping
-from types import FrameType
+from collections.abc import Iterable, Iterator, Mapping
+from types import CoroutineType, FrameType
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -30,6 +30,7 @@ SOURCES_CACHED_MAX: Final = 16
 
 _ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _TASK_STARTERS: Final = frozenset({"create_task", "ensure_future", "run_until_complete"})  # of any object
+_AWAITABLE_ATTRIBUTES: Final = frozenset({*dir(CoroutineType), *dir(asyncio.Task)})
 # Compared by identity, because Dask has a `gather`, `run`, `wait` and `as_completed` too.
 _ASYNCIO_CONSUMERS: Final = (
     *("as_completed", "create_task", "ensure_future", "gather"),
@@ -45,6 +46,7 @@ class _Use(enum.Enum):
     AWAITED = enum.auto()
     PLAIN = enum.auto()  # discards it, or uses it as no awaitable can be used
     RETURNED = enum.auto()
+    RETURNED_AS_ITEM = enum.auto()  # of a collection
     UNCLEAR = enum.auto()
 
 
@@ -85,11 +87,13 @@ def _may_start_task(frame: FrameType) -> bool:
 
 def _use_in(frames: list[FrameType]) -> _Use:
     """Follow the result of the innermost frame's call through the functions that return it."""
+    use = _Use.RETURNED
     for frame in frames:
         source = _parse("".join(linecache.getlines(frame.f_code.co_filename)))
         if (node := source.running_node(frame)) is None:
             break
-        if (use := source.use_of(node, frame.f_globals)) is not _Use.RETURNED:
+        follow = source.use_of if use is _Use.RETURNED else source.use_of_items
+        if (use := follow(node, frame.f_globals)) not in (_Use.RETURNED, _Use.RETURNED_AS_ITEM):
             return use
     return _Use.UNCLEAR
 
@@ -122,18 +126,27 @@ class _Source:
                 return _Use.AWAITED
             case ast.Return() | ast.Lambda():
                 return _Use.RETURNED
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+                return _first_clear(self.use_of(each, names) for each in self._later_reads(name, parent))
+            case (
+                ast.Call(func=ast.Attribute(ast.Name(id=name), "append" | "add"))
+                | ast.Assign(targets=[ast.Subscript(ast.Name(id=name))])
+            ):
+                return self._use_of_stored_items(name, parent, names)
             case ast.Call():
                 return _use_as_argument(node, parent, names)
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                later = self._next_mention(name, parent)
-                return self.use_of(later, names) if later and type(later.ctx) is ast.Load else _Use.UNCLEAR
-            case ast.keyword(arg="coro"):
+            case ast.keyword(arg="coro") | ast.Starred() | ast.NamedExpr():
                 return self.use_of(parent, names)
             case ast.IfExp(test=test) if node is not test:
                 return self.use_of(parent, names)
-            case ast.List() | ast.Tuple() | ast.Starred() | ast.ListComp() | ast.GeneratorExp():
-                use = self.use_of(parent, names)  # a loop over the collection may await its items
-                return _Use.UNCLEAR if use is _Use.PLAIN else use
+            case ast.Tuple() if target := self._unpacking_target(node, parent):
+                return _first_clear(self.use_of(each, names) for each in self._later_reads(target, parent))
+            case ast.List() | ast.Tuple() | ast.Set() | ast.Dict():
+                return self.use_of_items(parent, names)
+            case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+                return self.use_of_items(parent, names)
+            case ast.Attribute(attr=attribute) if attribute not in _AWAITABLE_ATTRIBUTES:
+                return _Use.PLAIN
             case ast.Compare() | ast.BinOp() | ast.UnaryOp() | ast.Subscript() | ast.FormattedValue():
                 return _Use.PLAIN
             case ast.Expr() | ast.If() | ast.IfExp() | ast.While() | ast.Assert() | ast.AugAssign():
@@ -144,13 +157,62 @@ class _Source:
                 return self.use_of(parent, names) if node is last else _Use.PLAIN
         return _Use.PLAIN if isinstance(node, ast.stmt) else _Use.UNCLEAR
 
-    def _next_mention(self, name: str, statement: ast.AST) -> ast.Name | None:
-        """Return the first mention of a variable in the rest of the statement's block."""
-        siblings = list(ast.iter_child_nodes(self._parents[statement]))
-        for later in siblings[siblings.index(statement) + 1 :]:
-            if found := [each for each in ast.walk(later) if isinstance(each, ast.Name) and each.id == name]:
-                return min(found, key=_start)
+    def use_of_items(self, node: ast.AST, names: Mapping[str, Any]) -> _Use:
+        """Like `use_of`, for the items of a collection. Testing or printing it says nothing about them."""
+        match parent := self._parents[node]:
+            case ast.Return() | ast.Lambda():
+                return _Use.RETURNED_AS_ITEM
+            case (
+                ast.Assign(targets=[ast.Name(id=name)])
+                | ast.AnnAssign(target=ast.Name(id=name))
+                | ast.AugAssign(target=ast.Name(id=name))
+                | ast.Call(func=ast.Attribute(ast.Name(id=name), "extend"))
+            ):
+                return self._use_of_stored_items(name, parent, names)
+            case ast.Attribute(attr="values" | "items") if isinstance(self._parents[parent], ast.Call):
+                return self.use_of_items(self._parents[parent], names)
+            case ast.BinOp() | ast.Call(func=ast.Name(id="list" | "tuple" | "enumerate")):
+                return self.use_of_items(parent, names)
+            case ast.For() | ast.comprehension():
+                reads: Iterable[ast.AST] = self._reads_in_loop(parent)
+            case ast.Subscript(ctx=ast.Load()):
+                reads = [parent]
+            case _:
+                reads = [node]
+        return _Use.AWAITED if _Use.AWAITED in (self.use_of(each, names) for each in reads) else _Use.UNCLEAR
+
+    def _use_of_stored_items(self, name: str, store: ast.AST, names: Mapping[str, Any]) -> _Use:
+        return _first_clear(self.use_of_items(each, names) for each in self._later_reads(name, store))
+
+    def _unpacking_target(self, node: ast.AST, values: ast.Tuple) -> str | None:
+        """Return the variable that gets `node` in a statement such as `a, b = f(), g()`."""
+        match self._parents[values]:
+            case ast.Assign(targets=[ast.Tuple(targets)]) if len(targets) == len(values.elts):
+                for target, value in zip(targets, values.elts, strict=True):
+                    if value is node and isinstance(target, ast.Name):
+                        return target.id
         return None
+
+    def _reads_in_loop(self, loop: ast.For | ast.comprehension) -> Iterable[ast.Name]:
+        """Return the reads of the loop variable, or of the value in `for key, value in …`."""
+        body: Iterable[ast.AST] = loop.body if isinstance(loop, ast.For) else ()
+        if isinstance(loop, ast.comprehension):
+            body = (each for each in ast.iter_child_nodes(self._parents[loop]) if isinstance(each, ast.expr))
+        match loop.target:
+            case ast.Name(id=name) | ast.Tuple([_, ast.Name(id=name)]):
+                return _reads(name, body)
+        return ()
+
+    def _later_reads(self, name: str, node: ast.AST) -> Iterator[ast.Name]:
+        """Return the reads of a variable in the statements after `node`, within its function or cell."""
+        later: list[ast.AST] = []
+        while not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Module):
+            parent = self._parents[node]
+            for _, block in ast.iter_fields(parent):
+                if isinstance(node, ast.stmt) and isinstance(block, list) and node in block:
+                    later += block[block.index(node) + 1 :]
+            node = parent
+        return _reads(name, later)
 
 
 _parse: Final = functools.lru_cache(maxsize=SOURCES_CACHED_MAX)(_Source)
@@ -158,6 +220,20 @@ _parse: Final = functools.lru_cache(maxsize=SOURCES_CACHED_MAX)(_Source)
 
 def _start(node: ast.expr | ast.stmt) -> tuple[int, int]:
     return node.lineno, node.col_offset
+
+
+def _reads(name: str, trees: Iterable[ast.AST]) -> Iterator[ast.Name]:
+    """Yield the reads of a variable in source order, until it is assigned again."""
+    for tree in trees:
+        mentions = (each for each in ast.walk(tree) if isinstance(each, ast.Name) and each.id == name)
+        for mention in sorted(mentions, key=_start):
+            if not isinstance(mention.ctx, ast.Load):
+                return
+            yield mention
+
+
+def _first_clear(uses: Iterable[_Use]) -> _Use:
+    return next((use for use in uses if use is not _Use.UNCLEAR), _Use.UNCLEAR)
 
 
 def _use_as_argument(node: ast.AST, call: ast.Call, names: Mapping[str, Any]) -> _Use:

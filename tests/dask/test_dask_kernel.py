@@ -33,6 +33,8 @@ CELLS = {
     "def fill():\n    q.put('a')\nfill()\nitem = q.get()\nprint(item)": "a",
     "with lock:\n    if not rival.acquire(timeout=0):\n        print('held')": "held",
     "async with lock:\n    print(await rival.acquire(timeout=0))": "False",
+    "with lock:\n    await asyncio.sleep(0, lock.fence)": "",
+    "calls = []\ncalls.append(v.get())\nprint(await asyncio.gather(*calls))": "[1]",
     "await v.set(2)\nprint(await v.get())": "2",
     "task = asyncio.create_task(q.get())": "",
     "q.put('b')\nprint(await task)": "b",

@@ -22,6 +22,15 @@ AWAITED = (
     "def read():\n    return None or v.get()\nasyncio.create_task(read())",
     "def read():\n    return [v.get() for _ in 'a']\ngather(*read())",
     "async def main():\n    other(v.get())\nawait main()",
+    "calls = []\nfor _ in 'a':\n    calls.append(v.get())\nprint(len(calls))\nawait gather(*calls)",
+    "calls = []\ncalls += [v.get()]\nawait gather(*other + calls)",
+    "calls = {key: v.get() for key in 'a'}\nawait gather(*calls.values())",
+    "calls = {}\ncalls['a'] = v.get()\nawait calls['a']",
+    "calls = {'a': v.get()}\nfor key, call in calls.items():\n    await call",
+    "calls = [v.get()]\ntasks = [asyncio.create_task(call) for call in calls]",
+    "def read():\n    return [v.get()]\nfor call in read():\n    await call",
+    "first, second = other, v.get()\nprint(first, await second)",
+    "if v:\n    call = v.get()\nelse:\n    call = other\nawait call",
 )
 BLOCKING = (
     "v.get()",
@@ -34,6 +43,10 @@ BLOCKING = (
     "asyncio.create_task(other if v.get() else other)",
     "gather(*[other for _ in v.get()])",
     "asyncio.wait_for(other, v.get())",
+    "v.get().items()",
+    "if held := v.get():\n    await other",
+    "held, task = v.get(), other\nawait task\nassert held",
+    "if v:\n    if v:\n        held = v.get()\n    other(held)\n    if held:\n        await other",
 )
 UNCLEAR = {
     "got = v.get()": False,
@@ -41,7 +54,9 @@ UNCLEAR = {
     "other.gather(v.get())": False,
     "asyncio.sleep(v.get())": False,
     "asyncio.create_task(other(v.get()))": False,
-    "for call in [v.get()]:\n    await call": True,
+    "got = [v.get()]\nprint(got)\nawait other": False,
+    "def read():\n    got = v.get()\nread()\nawait got": False,
+    "await other(v.get().cancel)": True,
     "await other(v.get())": True,
     "exec('v.get()')": False,
     "exec('asyncio.create_task(v.get())')": True,
