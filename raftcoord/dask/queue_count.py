@@ -30,6 +30,11 @@ from raftcoord.objects.variable.operations import Delete
 logger = get_logger(__name__)
 
 LEFT_OPEN: Final = 0.5
+# Kept items may be a backlog whose consumers start later. In another namespace, the name is another queue.
+KEPT_ADVICE: Final = (
+    "If the items are still needed, do nothing. Otherwise, once no client uses the queue, delete them with "
+    "raftcoord.dask.Queue(name).close() in the same namespace"
+)
 
 
 @dataclasses.dataclass
@@ -113,6 +118,5 @@ class QueueCount:
                 "dask_queue_kept queue=%r items=%d text=%r",
                 self.queue.name,
                 size,
-                "another handle was not closed, so the items stay, and may reach the next run. Once no "
-                "client uses the queue, delete them with raftcoord.dask.Queue(name).close()",
+                f"another handle was not closed, so the items stay for the next run. {KEPT_ADVICE}",
             )
