@@ -34,7 +34,10 @@ def dask_cluster(raftcoord_cluster: LocalCluster) -> Iterator[DaskCluster]:
 def client(dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster) -> Iterator[Client]:
     """A new Dask client for each test, with two workers running."""
     # Another test may have created a plugin with different addresses in this process.
-    with dask.config.set({"raftcoord.addresses": raftcoord_cluster.address}), Client(dask_cluster) as client:
+    config = {"raftcoord.addresses": raftcoord_cluster.address}
+    # Dask closes a nanny whose worker is absent 15 s after a kill, even if the next test has killed it again.
+    config["distributed.deploy.lost-worker-timeout"] = "24h"
+    with dask.config.set(config), Client(dask_cluster) as client:
         client.wait_for_workers(2, timeout=120)
         yield client
 
