@@ -284,6 +284,7 @@ def under_load(site: Deployment) -> Iterator[None]:
         assert Queue("jobs").unfinished() == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site", ["0.7.0", "0.8.0"], indirect=True)
 def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
     with under_load(site):
