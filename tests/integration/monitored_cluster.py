@@ -141,13 +141,17 @@ class Monitored(Replicas):
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""
-        found: dict[str, float] = self._until(lambda: self.series("raftcoord_ready_leader == 1"), 60)
-        return next(iter(found))
+        return next(iter(self.until_series("raftcoord_ready_leader == 1")))
 
     def until_connected(self) -> None:
         """Wait until Prometheus sees a leader that is connected to both followers."""
         connected = "sum(raftcoord_peer_connected and on (instance) raftcoord_ready_leader == 1) == 2"
-        self._until(lambda: self.series(connected), 60)
+        self.until_series(connected)
+
+    def until_series(self, expression: str) -> dict[str, float]:
+        """Wait until a PromQL expression has a result, and return it."""
+        found: dict[str, float] = self._until(lambda: self.series(expression), 60)
+        return found
 
     def series(self, expression: str) -> dict[str, float]:
         """Return the current value of a PromQL expression for each replica."""

@@ -41,19 +41,24 @@ def test_prometheus_alerts_fire_on_fault_and_resolve_after_it(tmp_path: Path) ->
 def test_secret_rotation_fires_no_prometheus_alert(tmp_path: Path) -> None:
     """Rotating the secret takes two rolling restarts. Here almost every restart hits the leader."""
     new = SECRET[::-1]
+    term_changes = "changes((max(raftcoord_term))[10m:1s])"
     with Monitored(tmp_path) as site:
+        site.until_connected()
         for settings in ({"secret": new, "secret_old": SECRET}, {"secret": new}):
             left = set(site.clients)
             while left:
                 leader = site.leader()
                 name = leader if leader in left else min(left)
                 left.remove(name)
+                seen = site.until_series(term_changes)[""]
                 site.stop(name, signal.SIGTERM)
+                if name == leader:  # if it restarted first, it could win the election
+                    site.until_series(f"{term_changes} > {seen} and on () raftcoord_ready_leader == 1")
                 site.start(name, **settings)
                 time.sleep(3 * SCRAPE_S)  # let Prometheus see the new leader
                 site.until_connected()  # or a slow start leaves `RaftcoordReplicaDown` pending
                 assert "RaftcoordLeaderChanges" not in site.firing()
-        assert site.series("changes((max(raftcoord_term))[10m:1s])")[""] > 3  # since the first restart
+        assert site.series(term_changes)[""] > 3  # since the first restart
         time.sleep(3 * SCRAPE_S)  # the rules' windows still count the last samples of a slow start
         site.until_firing()
         end = time.monotonic() + 5
