@@ -46,7 +46,8 @@ class Terminal:
 
     def play(self, text: str, pattern: Callable[[str], re.Pattern[str]]) -> None:
         """Replay a block. Raises AssertionError if a command fails or its output differs."""
-        for line in re.sub(r"\\\n\s*", "", text).splitlines():
+        lines = re.sub(r"\\\n\s*", "", text).splitlines()
+        for line in lines:
             key = next((key for key in KEYS if line.startswith(key)), None)
             if key is not None:
                 self._press(KEYS[key])
@@ -56,6 +57,8 @@ class Terminal:
             elif line != "…":
                 self._expect(line, pattern(line))
             self._skips = line == "…"
+        if lines[-1].startswith("$ "):  # no output shows that it has run, and `close` would kill it
+            self.check_rest(wait=True)
 
     def check_rest(self, *, wait: bool = False) -> None:
         """If the command has exited, check that it succeeded and printed no more than the page shows.
