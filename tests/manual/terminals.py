@@ -57,7 +57,7 @@ class Terminal:
             elif line != "…":
                 self._expect(line, pattern(line))
             self._skips = line == "…"
-        if lines[-1].startswith("$ "):  # no output shows that it has run, and `close` would kill it
+        if lines and lines[-1].startswith("$ "):  # no output shows that it has run, and `close` kills it
             self.check_rest(wait=True)
 
     def check_rest(self, *, wait: bool = False) -> None:
