@@ -200,10 +200,11 @@ class Cluster:
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         """Return the status of each reachable replica, by name."""
-        responses = await asyncio.gather(*(replica.status() for replica in self.replicas))
+        replicas = list(self.replicas)  # another nemesis may change the membership meanwhile
+        responses = await asyncio.gather(*(replica.status() for replica in replicas))
         return {
             replica.name: response
-            for replica, response in zip(self.replicas, responses, strict=True)
+            for replica, response in zip(replicas, responses, strict=True)
             if response is not None
         }
 
@@ -219,8 +220,8 @@ class Cluster:
 
     async def leader_first(self, rng: Random) -> list[Replica]:
         """Return all replicas in random order, with the leader first."""
-        others = rng.sample(self.replicas, len(self.replicas))
         leader = await self.leader()
+        others = rng.sample(self.replicas, len(self.replicas))
         if leader is not None:
             others.remove(leader)
             others.insert(0, leader)
