@@ -30,7 +30,8 @@ def partition_and_upgrade(cluster: Cluster, network: Network, live: LiveProcess)
     live.wait_for(f"disconnection: {leader.name}")
     live.wait_for_successes(10)
     network.drop({})
-    for replica in cluster.replicas:
+    # If the old leader stopped before the next poll, its partition would count as a part of its restart.
+    for replica in sorted(cluster.replicas, key=lambda replica: replica is leader):
         asyncio.run(replica.stop())
         replica.launch.code = ROOT
         replica.start()
