@@ -21,7 +21,7 @@ from raftcoord.client import client
 from raftcoord.client.leaks import unclosed_clients
 from raftcoord.local.ports import ReservedPort
 from raftcoord.sync import client as sync_client
-from tests.support import strict_run
+from tests.support import expected_leaks, strict_run
 from tests.support.neutral_environment import neutralize_environment
 
 # Suites that start clusters of real processes. Each runs serially on one worker, so that few clusters are up
@@ -63,6 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Hide the user's environment, and set how many random examples Hypothesis tries by default."""
     neutralize_environment(config)
     config.pluginmanager.register(strict_run)
+    config.pluginmanager.register(expected_leaks)
     if all(Path(__file__).with_name("chaos") in Path(one).resolve().parents for one in config.args):
         return  # these tests start pytest in subprocesses, and none needs Hypothesis
     from hypothesis import settings

@@ -26,6 +26,7 @@ from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT, is_in_git_history
 from tests.compatibility.release_records import ACCEPTED, matches
 
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
+PLUGINS: Final = ["sampling", "expected_leaks"]
 GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
 
 
@@ -62,9 +63,11 @@ def failed_tests(tree: Path, package: Path, arguments: list[str]) -> set[str]:
 def compare(tree: Path, package: Path, tests: list[str], options: list[str], accepted: list[str]) -> int:
     """Run the tests of the release in `tree` on `package`, print a report, and return the exit code."""
     released = (tree / "raftcoord").rename(tree.with_name("released"))
-    shutil.copy(ROOT / "tests/support/sampling.py", tree)
+    for plugin in PLUGINS:
+        shutil.copy(ROOT / f"tests/support/{plugin}.py", tree)
+        options = [*options, "-p", plugin]
     golden = (tree / GOLDEN_FILE).read_text("utf-8")
-    failed = failed_tests(tree, package, [*options, "-p", "sampling", "--rewrite", "--tb=short", *tests])
+    failed = failed_tests(tree, package, [*options, "--rewrite", "--tb=short", *tests])
     changed = golden_differences(golden, (tree / GOLDEN_FILE).read_text("utf-8"))
     unexplained = {test for test in failed if not matches(test, accepted)}
     failing_anyway = set()

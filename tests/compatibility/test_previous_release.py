@@ -51,6 +51,25 @@ def test_accepted_differences_pass(run):
     assert run(["*::test_changed", "test_import.py", "*get => 1"]) == 0
 
 
+LEAKING_TESTS = """
+import gc, socket, pytest, raftcoord
+gc.disable()
+{mark}
+def test_leak():
+    cycle = [socket.socket()]
+    cycle.append(cycle)
+def test_later(): raftcoord.RESULT == 1 or gc.collect()
+"""
+
+
+@pytest.mark.parametrize(
+    ("mark", "code"), [("@pytest.mark.filterwarnings('ignore::ResourceWarning')", 0), ("", 1)]
+)
+def test_only_an_unexpected_leak_fails_a_later_test(run, tmp_path, mark, code):
+    (tmp_path / "tree/test_leak.py").write_text(LEAKING_TESTS.format(mark=mark))
+    assert run([], "-Werror", tests=["test_leak.py"]) == code
+
+
 def test_empty_selection_is_an_error(run):
     with pytest.raises(SystemExit, match="Nothing was compared"):
         run([], "-k", "misspelled", "test_calls.py")

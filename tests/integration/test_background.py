@@ -205,4 +205,3 @@ def test_expired_service_registration_is_restored_in_next_event_loop(cluster: Lo
 
         asyncio.run(asyncio.wait_for(resume(), 20))
         assert addresses(reader, "returning") == []
-    gc.collect()
