@@ -223,13 +223,20 @@ def _start(node: ast.expr | ast.stmt) -> tuple[int, int]:
 
 
 def _reads(name: str, trees: Iterable[ast.AST]) -> Iterator[ast.Name]:
-    """Yield the reads of a variable in source order, until it is assigned again."""
-    for tree in trees:
-        mentions = (each for each in ast.walk(tree) if isinstance(each, ast.Name) and each.id == name)
-        for mention in sorted(mentions, key=_start):
-            if not isinstance(mention.ctx, ast.Load):
-                return
-            yield mention
+    """Yield the reads of a variable in order, until it is assigned again."""
+    stack = list(trees)[::-1]
+    while stack:
+        match node := stack.pop():
+            case ast.Name() if node.id == name:
+                if not isinstance(node.ctx, ast.Load):
+                    return
+                yield node
+            case ast.Assign():  # `x = await x` reads first
+                stack += [*node.targets, node.value]
+            case ast.AugAssign(target=ast.Name()):  # `calls += more` keeps the earlier items
+                stack.append(node.value)
+            case _:
+                stack += reversed(list(ast.iter_child_nodes(node)))
 
 
 def _first_clear(uses: Iterable[_Use]) -> _Use:

@@ -31,6 +31,10 @@ AWAITED = (
     "def read():\n    return [v.get()]\nfor call in read():\n    await call",
     "first, second = other, v.get()\nprint(first, await second)",
     "if v:\n    call = v.get()\nelse:\n    call = other\nawait call",
+    "got = v.get()\ngot = await got",
+    "got = [v.get() for _ in 'a']\nif v:\n    got = await gather(*got)",
+    "calls = [v.get()]\ncalls = [asyncio.create_task(call) for call in calls]",
+    "calls = [v.get()]\ncalls += other\nawait gather(*calls)",
 )
 BLOCKING = (
     "v.get()",
@@ -47,6 +51,7 @@ BLOCKING = (
     "if held := v.get():\n    await other",
     "held, task = v.get(), other\nawait task\nassert held",
     "if v:\n    if v:\n        held = v.get()\n    other(held)\n    if held:\n        await other",
+    "got = v.get()\ngot = got + 1",
 )
 UNCLEAR = {
     "got = v.get()": False,
