@@ -183,10 +183,19 @@ class VolatileDisk:
                 names.rename(name, new_name)
                 return
             # Until both directories are synced, the next process finds the file in the source or in both.
-            moved = self._unsynced_name(new_name)
-            os.link(f"{names.path}/{names.real[name]}", f"{others.path}/{moved}")
-            others.link(new_name, moved)
+            self.link(source, target)
             names.remove(name)
+
+    def link(self, source: str, target: str) -> None:
+        with self._lock:
+            names, name = self._entries_for(source)
+            others, new_name = self._entries_for(target)
+            unsynced = self._unsynced_name(new_name)
+            os.link(f"{names.path}/{names.real[name]}", f"{others.path}/{unsynced}")
+            others.link(new_name, unsynced)
+
+    def free_bytes(self, path: str) -> int:
+        return self._disk.free_bytes(path)
 
     def sync_directory(self, path: str) -> None:
         with self._lock:

@@ -178,6 +178,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
             restored from its backup has different identities.
         disk_checked_ago_s: the time since the last complete scrub; None before the first.
         unrepaired: corruption that was found while running and is still on disk; empty if there is none.
+        forked_copy_error: why the log cannot be saved before the leader overwrites it (`fork_keeper.py`).
         has_lost_log_end: whether the replica started without the end of its log (`Action.ACCEPT_LOSS`).
         sync_s: the latency of journal syncs.
     """
@@ -208,6 +209,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     founders: Mapping[str, str] = {}
     disk_checked_ago_s: float | None = None
     unrepaired: str = ""
+    forked_copy_error: str = ""
     has_lost_log_end: bool = False
     counters: Mapping[str, float] = {}
     sync_s: Histogram = msgspec.field(default_factory=lambda: Histogram(LATENCY_S_BOUNDS))

@@ -133,6 +133,7 @@ class ReservedDisk:
         self._disk, self._reserve = disk, reserve
         self.exists, self.list_directory = disk.exists, disk.list_directory
         self.open_direct, self.place = disk.open_direct, disk.place
+        self.link, self.free_bytes = disk.link, disk.free_bytes
         self.remove, self.sync_directory, self.lock = disk.remove, disk.sync_directory, disk.lock
 
     def __repr__(self) -> str:

@@ -1,21 +1,29 @@
-"""`recover` and backup rotation on the files of a replica that was rolled back and has served since."""
+"""`status`, `recover` and backup rotation for replicas that were rolled back and have served since."""
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import os
 import re
 import shlex
 import shutil
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import psutil
 import pytest
 
 from raftcoord import Admin, Client, LocalCluster, Variable
 from raftcoord.backup.lineage import Rotation
 from raftcoord.cli.app import run as run_command
 from raftcoord.cli.commands.backup import _prune_backups
+from raftcoord.server.leader import auto_backup
+from raftcoord.server.leader.auto_backup import AutoBackup
+from raftcoord.server.ops.prometheus import make_registry
+from tests.support.server_harness import free_address, serving
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -112,3 +120,115 @@ def test_scheduled_backup_keeps_and_names_last_backup_before_rollback(files: Pat
             assert time.monotonic() < deadline, cluster.logs(0)
             time.sleep(0.05)
     assert [path for path in paths if path.exists()] == paths[1:3]
+
+
+def write(cluster: LocalCluster, prefix: str, count: int) -> None:
+    with Client(cluster.address, timeout=60) as client:
+        for number in range(count):
+            Variable(f"{prefix}/{number}", client=client).set(1)
+
+
+def take_image(cluster: LocalCluster, index: int, data: Path) -> None:
+    """Copy the disk of a running replica. A restart would let its peers recognize the image."""
+    cluster.pause(index)
+    assert eventually(lambda: psutil.Process(cluster.pid(index)).status() == psutil.STATUS_STOPPED)
+    shutil.copytree(data, data.with_name("image"), ignore=shutil.ignore_patterns("*.reserve", "*.tmp"))
+    cluster.resume(index)
+
+
+def revert(data: Path) -> None:
+    shutil.rmtree(data)
+    data.with_name("image").rename(data)
+
+
+def test_status_names_each_forked_copy_until_it_is_moved_and_recover_finds_its_writes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    *reverted, survivor = (tmp_path / "cluster" / f"replica-{index}" / "data" for index in range(3))
+    # An election in only the original history would prove the fork, and the survivor would stop instead.
+    with LocalCluster(3, tmp_path / "cluster", segment_bytes=131_072, election_timeout_ms=2000) as cluster:
+
+        def status_once_caught_up() -> str:
+            capsys.readouterr()
+            assert run_command(["status", "--address", cluster.address, "--wait-caught-up", "1m"]) == 0
+            return capsys.readouterr().out
+
+        copies: list[Path] = []
+        for number in range(2):
+            status_once_caught_up()
+            for index, data in enumerate(reverted):
+                take_image(cluster, index, data)
+            write(cluster, f"lost {number}", 20 + number)
+            status_once_caught_up()
+            for action in (cluster.pause, cluster.kill):
+                for index in range(3):
+                    action(index)
+            for index, data in enumerate(reverted):
+                revert(data)
+                cluster.restart(index, wait=False)
+            write(cluster, f"new {number}", 1)
+            cluster.restart(2)
+            assert status_once_caught_up().startswith("DEGRADED: ")
+            copies += set(survivor.glob("forked-*")) - set(copies)
+        warnings = "\n".join(cluster.status(2)["warnings"])
+        cluster.stop(2)
+        assert run_command(["recover", f"--data-dir={survivor}"]) == 0
+        assert capsys.readouterr().out.count("has writes that a rollback removed") == 2
+        assert run_command(["recover", f"--data-dir={survivor}", f"--data-dir={copies[1]}"]) == 1
+        assert f"to keep the history of {copies[1]}" in capsys.readouterr().out
+        cluster.restart(2)
+        for copy, count in zip(copies, (20, 22), strict=True):
+            assert f"{copy} may be the only copy" in warnings
+            assert "rolled back" in status_once_caught_up()
+            moved = shutil.move(copy, tmp_path)
+            assert run_command(["recover", f"--data-dir={moved}", "--yes", f"--to={moved}.new"]) == 0
+            assert f"recovered {count} variables" in capsys.readouterr().out
+        assert "rolled back" not in status_once_caught_up()
+
+
+def test_leader_reports_each_rollback_before_its_next_backup_is_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auto_backup, "POLL_EVERY_S", 0.05)
+    monkeypatch.setattr(auto_backup, "ROLLBACK_POLL_S", 0.05)
+    data, backups = tmp_path / "data", tmp_path / "backups"
+    backups.mkdir()
+    settings = {"backup_dir": str(backups), "peers": {"r1": free_address()}}
+    rounds, take_if_due = [], AutoBackup._take_if_due
+
+    async def count_round(self: AutoBackup) -> float:
+        rounds.append(await take_if_due(self))
+        return rounds[-1]
+
+    async def wait_for(condition: Callable[[], bool]) -> None:
+        assert await asyncio.to_thread(eventually, condition)
+
+    async def run_one_round(*, moves_away: Sequence[Path] = (), **changes: int) -> list[str]:
+        """Start the replica, and return its warnings of a rollback once it has checked its backups."""
+        rounds.clear()
+        async with serving(tmp_path, **settings, **changes) as server:
+            await wait_for(lambda: bool(rounds))
+            found = [each for each in server.status()["warnings"] if "rolled back" in each]
+            registry = make_registry(server.observe, str(data))
+            assert registry.get_sample_value("raftcoord_rollback_evidence", {"source": "backups"}) == len(
+                found
+            )
+            for path in moves_away:
+                shutil.move(path, tmp_path)
+            if moves_away:
+                await wait_for(lambda: not server._auto_backup.health.last_before_rollback)
+        return found
+
+    monkeypatch.setattr(AutoBackup, "_take_if_due", count_round)
+    assert asyncio.run(run_one_round()) == []
+    for _ in range(2):
+        shutil.copytree(data, data.with_name("image"))
+        assert (asyncio.run(run_one_round()), len(list(backups.iterdir()))) == ([], 1)  # a plain restart
+        time.sleep(1)  # the names of backups have whole seconds
+        assert asyncio.run(run_one_round(backup_every_s=1)) == []
+        earlier = sorted(backups.glob("*.backup"))
+        revert(data)
+        time.sleep(1)
+        for moves_away in ((), earlier):  # the warning survives a restart
+            (warning,) = asyncio.run(run_one_round(moves_away=moves_away))
+            assert f"{earlier[-1]} may be the only copy" in warning

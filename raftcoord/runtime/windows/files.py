@@ -17,6 +17,7 @@ import ctypes
 import errno
 import msvcrt
 import os
+import shutil
 import stat
 import struct
 import sys
@@ -289,6 +290,14 @@ def _rename_handle(handle: int, target: str, information_class: int, flags: int)
     # FILE_RENAME_INFO: the flags, a root directory, and the name with its length and a terminator.
     information = struct.pack("IPI", flags, 0, len(name)) + name + bytes(4)
     api.set_file_information(handle, information_class, information, len(information))
+
+
+def link(source: str, target: str) -> None:
+    os.link(_native(source), _native(target))
+
+
+def free_bytes(path: str) -> int:
+    return shutil.disk_usage(_native(path)).free
 
 
 def sync_file(path: str) -> None:

@@ -216,6 +216,14 @@ class ProcessDisk:
         self._check()
         self._store.rename(source, target)
 
+    def link(self, source: str, target: str) -> None:
+        self._check()
+        self._store.link(source, target)
+
+    def free_bytes(self, path: str) -> int:
+        self._check()
+        return self._store.free_bytes(path)
+
     def sync_directory(self, path: str) -> None:
         self._check()
         self._store.sync_directory(path)

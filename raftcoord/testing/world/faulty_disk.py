@@ -11,6 +11,7 @@ import asyncio
 import errno
 import os
 import random
+import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -301,10 +302,7 @@ class FaultyDisk:
             self.on_done(kind, path)
 
     def allocate(self, more_bytes: int) -> None:
-        if self.capacity_bytes is None or more_bytes <= 0:
-            return
-        used = sum(len(inode.current) for inode in self.files.values())
-        if used + more_bytes > self.capacity_bytes:
+        if more_bytes > 0 and more_bytes > self.free_bytes("/"):
             self.full_count += 1
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -355,6 +353,20 @@ class FaultyDisk:
         inode.path = target
         self._change({source: None, target: inode})
         self.done("rename", f"{source} > {target}")
+
+    def link(self, source: str, target: str) -> None:
+        self.open(source).close()
+        self._require_directory(target)
+        if target in self.files:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), target)
+        self.operation("link", f"{source} > {target}")
+        self._change({target: self.files[source]})
+        self.done("link", f"{source} > {target}")
+
+    def free_bytes(self, path: str) -> int:
+        if self.capacity_bytes is None:
+            return sys.maxsize
+        return max(0, self.capacity_bytes - sum(len(inode.current) for inode in set(self.files.values())))
 
     def sync_directory(self, path: str) -> None:
         self.operation("sync_directory", path)

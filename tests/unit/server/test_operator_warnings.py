@@ -237,6 +237,23 @@ async def test_scheduled_backup_failure_warns_until_backup_succeeds(
         assert registry.get_sample_value("raftcoord_backup_failures") == 0
 
 
+async def test_only_finished_forked_copies_show_in_status_and_metrics(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        registry = make_registry(server.observe, str(tmp_path))
+
+        async def reported() -> tuple[int, float | None]:
+            gauge = registry.get_sample_value("raftcoord_rollback_evidence", {"source": "forked_copy"})
+            return len(await warnings_of(server)), gauge
+
+        for name in ("forked-1", "forked-2"):
+            (tmp_path / "data" / name).mkdir()
+            assert await reported() == (0, 0)
+            (tmp_path / "data" / name / "identity").touch()
+            assert await reported() == (1, 1)
+            (tmp_path / "data" / name).rename(tmp_path / name)
+            assert await reported() == (0, 0)
+
+
 async def test_unwritable_audit_log_shows_in_status_and_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +277,7 @@ async def test_unwritable_audit_log_shows_in_status_and_metrics(
     ("facts", "text"),
     [
         ({"has_lost_log_end": True}, "the latest writes before this start may be missing"),
+        ({"forked_copy_error": "no space"}, "cannot save the original history (no space)"),
         ({"unrepaired": "a: bad checksum"}, "not been repaired (a: bad checksum)"),
         ({"backups": operator_warnings.BackupHealth(retention_error="busy")}, "were not removed: busy"),
     ],

@@ -1,0 +1,211 @@
+"""A restarted follower saves its history before a leader that was rolled back overwrites it."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import errno
+import itertools
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from raftcoord.backup.offline_reader import read_data_directory
+from raftcoord.raft import replication
+from raftcoord.raft.fork_keeper import RETRY_S
+from raftcoord.storage.data_directory import DataDirectory, Excluded
+from raftcoord.storage.forked_copy import ForkedCopy, list_forked_copies
+from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+from tests.support.forked_cluster import LONG, commit, fork, reconnect
+from tests.support.manual_cluster_fixtures import world
+from tests.support.manual_replica import SeededRng, WorstCase
+from tests.support.manual_world import World
+
+SEGMENT_BYTES = 8192
+BOTH_MESSAGES = pytest.mark.parametrize("compacted", ["", "A"], ids=["append", "snapshot"])
+
+
+@pytest.fixture
+def cluster() -> Iterator[World]:
+    """A cluster in which C has a snapshot and several segments."""
+    with world(segment_bytes=SEGMENT_BYTES) as running:
+        running.elect("A")
+        commit(running, "A", b"early", 2)
+        running["C"].snapshot()
+        for _ in range(2):
+            commit(running, "A", b"x" * 3000, 1)
+        yield running
+
+
+def recoverable(disk: FaultyDisk, path: str = "/data") -> list[bytes]:
+    """Return the values that `recover` finds in an intact directory."""
+    found = read_data_directory(disk, path)
+    assert found.defects == ()
+    return [*(chunk[1:] for chunk in found.snapshots.read()), *(value for _, value in found.payloads())]
+
+
+def copies(disk: FaultyDisk) -> list[list[bytes]]:
+    return [recoverable(disk, path) for path in list_forked_copies(disk, "/data")]
+
+
+def fork_while_down(cluster: World, *, lost: int = LONG + 1, new: int = 1, **options: str) -> list[bytes]:
+    """Fork the history, and restart C, which forgets its commit index. Return the values that C had."""
+    fork(cluster, lost=lost, new=new, **options)
+    original = list(cluster["C"].applied)
+    cluster.crash("C")
+    cluster.restart("C")
+    return original
+
+
+def leave_free(disk: FaultyDisk, free_bytes: int) -> None:
+    disk.capacity_bytes = sum(len(inode.current) for inode in set(disk.files.values())) + free_bytes
+
+
+def assert_caught_up(cluster: World) -> None:
+    assert cluster["C"].applied == cluster["A"].applied
+    assert (cluster["C"].user.failures, cluster["C"].engine.status().forked_copy_error) == ([], "")
+
+
+@BOTH_MESSAGES
+def test_each_fork_gets_a_copy_that_survives_compaction_and_power_loss(
+    cluster: World, compacted: str
+) -> None:
+    originals = []
+    for _ in range(2):
+        originals.append(fork_while_down(cluster, compacted=compacted))
+        reconnect(cluster)
+        assert_caught_up(cluster)
+        for _ in range(3):
+            commit(cluster, "A", b"y" * 3000, 1)
+        cluster["C"].snapshot()
+    cluster.crash("C", power=False)
+    assert copies(cluster["C"].disk) == originals
+
+
+def test_snapshot_that_replaces_only_an_uncommitted_tail_needs_no_copy(cluster: World) -> None:
+    cluster.isolate("A")
+    cluster.write("A", *[b"uncommitted"] * (LONG - 1))
+    cluster.elect("B", "BC")
+    cluster["B"].snapshot()
+    reconnect(cluster)
+    assert cluster["A"].engine.status().snapshot_index == cluster["B"].commit_index
+    assert copies(cluster["A"].disk) == []
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_copy_links_only_immutable_files(cluster: World, has_links: bool) -> None:
+    def refuse_links(kind: str, path: str) -> None:
+        if kind == "link" and not has_links:
+            raise OSError(errno.EPERM, "no hard links")
+
+    original, disk = fork_while_down(cluster), cluster["C"].disk
+    disk.on_operation, before = refuse_links, set(disk.files.values())
+    reconnect(cluster)
+    assert copies(disk) == [original]
+    files = sorted(path for path in disk.files if "forked" in path and path.endswith((".log", ".snap")))
+    *full, last, snapshot = (disk.files[path] in before for path in files)
+    assert (set(full), last, snapshot) == ({has_links}, False, has_links)
+
+
+def test_no_replica_starts_from_a_copy(cluster: World) -> None:
+    fork_while_down(cluster)
+    reconnect(cluster)
+    (path,) = list_forked_copies(cluster["C"].disk, "/data")
+    with pytest.raises(Excluded, match="raftcoord recover --data-dir"):
+        DataDirectory.open(disk=cluster["C"].disk, rng=SeededRng(""), path=path, name="C")
+
+
+@BOTH_MESSAGES
+def test_replica_without_space_keeps_its_log_until_the_copy_fits(
+    cluster: World, caplog: pytest.LogCaptureFixture, compacted: str
+) -> None:
+    original, disk = fork_while_down(cluster, compacted=compacted), cluster["C"].disk
+    leave_free(disk, 3 * SEGMENT_BYTES)  # enough to write the copy, but not to replace the linked files
+    reconnect(cluster)
+    cluster.settle(RETRY_S)
+    assert "the copy needs" in cluster["C"].engine.status().forked_copy_error
+    assert (caplog.text.count("rollback_suspected"), caplog.text.count("forked_copy_failed")) == (1, 2)
+    commit(cluster, "A", b"the leader compacts beyond C's log", 2 * LONG)
+    cluster["A"].snapshot()
+    cluster.settle(0.5)
+    assert (recoverable(disk), copies(disk), disk.full_count) == (original, [], 0)
+    disk.heal()
+    cluster.settle(RETRY_S)
+    assert copies(disk) == [original]
+    commit(cluster, "A", b"later", 1)
+    assert_caught_up(cluster)
+
+
+def test_heartbeat_beyond_the_conflict_commits_nothing_while_the_copy_fails(
+    cluster: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both histories have a term 2, and the leader's first append ends within it."""
+    images = {name: cluster[name].disk_state() for name in "AB"}
+    common = cluster["C"].commit_index
+    commit(cluster, "A", b"lost", 1)
+    cluster.restart_all()
+    cluster.elect("A")
+    commit(cluster, "A", b"lost", LONG)
+    for name, image in images.items():
+        cluster.crash(name)
+        cluster[name].set_disk_state(image)
+        cluster.restart(name)
+    for _ in range(3):
+        cluster.join("AB")
+        cluster.elect("A", "AB")
+        commit(cluster, "A", b"new", 2)
+        if cluster["A"].term < 4:
+            cluster.cut("AB")
+            cluster.settle(2)
+    cluster.crash("C")
+    cluster.restart("C")
+    assert cluster["A"].journal.term_at(common + 2) == cluster["C"].journal.term_at(common + 2)
+    monkeypatch.setattr(replication, "APPEND_ENTRIES", common + 2 - cluster["C"].commit_index)
+    leave_free(cluster["C"].disk, SEGMENT_BYTES)
+    reconnect(cluster)
+    assert cluster["C"].engine.status().forked_copy_error
+    assert max(cluster["A"].match_index("C"), cluster["C"].commit_index) <= common
+
+
+@pytest.mark.parametrize("fault", ["power failure", "kill", "I/O error"])
+def test_copy_that_is_interrupted_at_any_step_is_finished_by_the_next_attempt(
+    cluster: World, fault: str
+) -> None:
+    original, recovered = fork_while_down(cluster), cluster["C"].engine._recovered
+    cluster.crash("C")
+
+    def write(disk: FaultyDisk) -> None:
+        ForkedCopy(disk, recovered.directory, recovered.journal, recovered.store.latest).write()
+
+    for step in itertools.count():
+        disk = copy.deepcopy(cluster["C"].disk)
+        for attempt in range(2):
+            disk.operations.clear()
+            disk.fail(OSError(errno.EIO, "") if fault == "I/O error" else PowerFailure(), after=step)
+            with contextlib.suppress(OSError, PowerFailure):
+                write(disk)
+            if not attempt:
+                was_interrupted = len(disk.operations) > step
+            if fault == "power failure":
+                disk.lose_power(random.Random(step))
+            disk.kill()
+            assert copies(disk) in ([], [original]), step
+        write(disk)
+        disk.lose_power(WorstCase())
+        assert (recoverable(disk), copies(disk)) == (original, [original]), step
+        if not was_interrupted:
+            break
+    assert step > 20
+
+
+def test_failed_copy_frees_its_space(cluster: World) -> None:
+    def fail_last_segment(kind: str, path: str) -> None:
+        if kind == "sync" and "forked" in path:
+            raise OSError(errno.EDQUOT, "over quota")
+
+    original, disk = fork_while_down(cluster), cluster["C"].disk
+    disk.on_operation = fail_last_segment
+    reconnect(cluster)
+    assert cluster["C"].engine.status().forked_copy_error == "over quota"
+    assert (recoverable(disk), [path for path in disk.files if "forked" in path]) == (original, [])
