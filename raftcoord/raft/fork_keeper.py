@@ -5,20 +5,25 @@ its voters were probably rolled back, and this follower may have the only copy o
 
 Invariants:
   1. Such entries are discarded only once a copy of the whole log is durable (`storage/forked_copy.py`).
-  2. The copy is written off the event loop. Meanwhile the replica responds to heartbeats, and votes.
-  3. A failed copy does not stop the replica. It is retried, and shown in `status`.
+  2. The copy is written off the event loop. A failure does not stop the replica: it is retried, and shown in
+     `status`.
+  3. The copy's directory is created first, even on a full disk, so that a restart resumes the work. By then,
+     the leader may have compacted the entries that showed the fork.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Coroutine
+from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from raftcoord.raft.startup import RecoveredState
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.disk import run_to_end
-from raftcoord.storage.forked_copy import ForkedCopy, copy_name
+from raftcoord.storage.forked_copy import ForkedCopy, copy_path
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND, UNCOMMITTED_COMMANDS_MAX
 
@@ -32,14 +37,10 @@ _SUSPICION: Final = (
 logger = logging.getLogger(__name__)
 
 
-def is_long_tail(journal: Journal, index: int) -> bool:
-    """Whether the log has more commands from `index` on than a deposed leader can leave uncommitted."""
-    entries, commands = journal.entries, 0
-    for position in range(index - journal.first_index, len(entries)):
-        commands += entries[position][0][:1] == COMMAND
-        if commands > UNCOMMITTED_COMMANDS_MAX:
-            return True
-    return False
+def proven_commit_index(journal: Journal) -> int:
+    """Return the last entry that the commands after it prove to be committed, or 0."""
+    commands = (index for command, index, _ in reversed(journal.entries) if command[:1] == COMMAND)
+    return next(islice(commands, UNCOMMITTED_COMMANDS_MAX, None), 0)
 
 
 class ForkKeeper:
@@ -47,6 +48,10 @@ class ForkKeeper:
 
     Args:
         spawn: runs a coroutine as an engine task.
+
+    Attributes:
+        is_saving: whether a copy is needed and not yet durable.
+        error: why the latest attempt failed; empty if there is no problem.
     """
 
     def __init__(
@@ -55,51 +60,47 @@ class ForkKeeper:
         recovered: RecoveredState,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        self._disk, self._clock, self._spawn = runtime.disk, runtime.clock, spawn
+        self._disk, self._spawn = runtime.disk, spawn
         self._directory, self._journal, self._store = recovered.directory, recovered.journal, recovered.store
-        self._wanted = self._saved = ""  # the names of the latest copy that was needed, and that was written
-        self._error = ""
-        self._next_attempt_at = float("-inf")  # infinite during an attempt
+        self._saved_path = self.error = ""
+        self.is_saving = False
+        if self._disk.exists(copy_path(self._directory, self._journal)):  # invariant 3
+            self._start()
 
     def __repr__(self) -> str:
-        return f"<ForkKeeper wanted={self._wanted!r} saved={self._saved!r} error={self._error!r}>"
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether the log has yet to be saved. A leader with our own history extends it, which ends that."""
-        return self._wanted != self._saved and self._wanted == copy_name(self._journal)
-
-    @property
-    def error(self) -> str:
-        """Why the log could not be saved; empty if there is no problem."""
-        return self._error if self.is_pending else ""
+        return f"<ForkKeeper saving={self.is_saving} error={self.error!r}>"
 
     def ensure_saved(self, leader: str, index: int) -> bool:
         """Return whether the log is saved, so that `leader` may replace it from `index` on. If not, start."""
-        name = copy_name(self._journal)
-        if name == self._saved:
+        if copy_path(self._directory, self._journal) == self._saved_path:
             return True
-        if name != self._wanted:
-            self._wanted, self._error = name, ""
-            count = self._journal.last_index + 1 - index
-            logger.error(
-                "rollback_suspected leader=%s index=%d entries=%d text=%r", leader, index, count, _SUSPICION
-            )
-        if self._clock.now() >= self._next_attempt_at:
-            self._next_attempt_at = float("inf")
-            self._spawn(self._save())
+        count = self._journal.last_index + 1 - index
+        logger.error(
+            "rollback_suspected leader=%s index=%d entries=%d text=%r", leader, index, count, _SUSPICION
+        )
+        self._start()
         return False
 
+    def _start(self) -> None:
+        self.is_saving = True
+        self._spawn(self._save())
+
     async def _save(self) -> None:
-        self._journal.sync()
-        copy = ForkedCopy(self._disk, self._directory, self._journal, self._store.latest)
-        try:
-            await run_to_end(self._disk, copy.write)
-        except OSError as error:
-            self._error = error.strerror or str(error)
-            self._next_attempt_at = self._clock.now() + RETRY_S
-            logger.error("forked_copy_failed path=%s error=%r", copy.path, str(error))
-        else:
-            self._saved = copy.name
-            self._next_attempt_at = self._clock.now()
-            logger.warning("forked_copy_saved path=%s", copy.path)
+        while self.is_saving:
+            self._journal.sync()
+            copy = ForkedCopy(self._disk, self._directory, self._journal, self._store.latest)
+            try:
+                await run_to_end(self._disk, partial(self._write, copy))
+            except OSError as error:
+                self.error = error.strerror or str(error)
+                logger.error("forked_copy_failed path=%s error=%r", copy.path, str(error))
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._saved_path, self.error, self.is_saving = copy.path, "", False
+                logger.warning("forked_copy_saved path=%s", copy.path)
+
+    def _write(self, copy: ForkedCopy) -> None:
+        # Only the empty directory may use the journal's space reserve (invariant 3).
+        self._directory.disk.make_directory(copy.path)
+        self._disk.sync_directory(self._directory.path)
+        copy.write()

@@ -38,10 +38,10 @@ _PIECE_BYTES: Final = 1024 * 1024
 _REFUSAL: Final = "this directory is a copy of a forked history: pass it to `raftcoord recover --data-dir`"
 
 
-def copy_name(journal: Journal) -> str:
-    """Return the name for a copy of this log. Two histories can end at the same term and index."""
+def copy_path(directory: DataDirectory, journal: Journal) -> str:
+    """Return the path for a copy of this log. Two histories can end at the same term and index."""
     command, index, term = journal.entries[-1]
-    return f"{FORKED_PREFIX}{term}-{index}-{zlib.crc32(command):08x}"
+    return f"{directory.path}/{FORKED_PREFIX}{term}-{index}-{zlib.crc32(command):08x}"
 
 
 def list_forked_copies(disk: Disk, data_dir: str) -> tuple[str, ...]:
@@ -65,8 +65,7 @@ class ForkedCopy:
         self, disk: Disk, directory: DataDirectory, journal: Journal, snapshot: SnapshotMeta | None
     ) -> None:
         self._disk, self._source = disk, directory.path
-        self.name = copy_name(journal)
-        self.path = f"{directory.path}/{self.name}"
+        self.path = copy_path(directory, journal)
         self._synced = journal.synced
         self._owner = msgspec.structs.replace(
             directory.owner, removed=True, second=_REFUSAL, commit_index=journal.commit_index

@@ -21,13 +21,13 @@ from tests.simulation.broken.registry import patched, variant
 def truncate_on_match() -> Iterator[None]:
     """A follower truncates its log after the previous entry of every append, even if the rest matches."""
 
-    def broken(journal: Any, request: Any) -> Any:
+    def broken(journal: Any, request: Any, is_saved: bool) -> Any:
         first, last, previous = journal.first_index, journal.last_index, request.previous_index
         if first <= previous <= last and journal.term_at(previous) == request.previous_term:
             journal.truncate(previous + 1 - first)
             for entry in request.entries:
                 journal.add(*entry)
-        return append_entries(journal, request)
+        return append_entries(journal, request, is_saved=is_saved)
 
     with cautious_leader(), patched(follower, append_entries=broken):
         yield
@@ -37,10 +37,10 @@ def truncate_on_match() -> Iterator[None]:
 def previous_entry_not_compared() -> Iterator[None]:
     """A follower accepts an append although the term of the previous entry differs."""
 
-    def broken(journal: Any, request: Any) -> Any:
+    def broken(journal: Any, request: Any, is_saved: bool) -> Any:
         if journal.first_index <= request.previous_index <= journal.last_index:
             request = replace(request, previous_term=journal.term_at(request.previous_index))
-        return append_entries(journal, request)
+        return append_entries(journal, request, is_saved=is_saved)
 
     with patched(follower, append_entries=broken):
         yield
@@ -50,8 +50,8 @@ def previous_entry_not_compared() -> Iterator[None]:
 def success_beyond_verified() -> Iterator[None]:
     """A follower reports that its whole log matches, although only a prefix was compared."""
 
-    def broken(journal: Any, request: Any) -> Any:
-        next_index, success = append_entries(journal, request)
+    def broken(journal: Any, request: Any, is_saved: bool) -> Any:
+        next_index, success = append_entries(journal, request, is_saved=is_saved)
         return journal.last_index + 1 if success else next_index, success
 
     with cautious_leader(), patched(follower, append_entries=broken):
@@ -62,8 +62,8 @@ def success_beyond_verified() -> Iterator[None]:
 def commit_past_match() -> Iterator[None]:
     """A follower adopts the leader's commit index, even beyond the verified prefix of its log."""
 
-    def broken(journal: Any, request: Any) -> Any:
-        next_index, success = append_entries(journal, request)
+    def broken(journal: Any, request: Any, is_saved: bool) -> Any:
+        next_index, success = append_entries(journal, request, is_saved=is_saved)
         if success:
             journal.commit_index = max(journal.commit_index, min(request.commit_index, journal.last_index))
         return next_index, success

@@ -42,7 +42,8 @@ def recoverable(disk: FaultyDisk, path: str = "/data") -> list[bytes]:
     """Return the values that `recover` finds in an intact directory."""
     found = read_data_directory(disk, path)
     assert found.defects == ()
-    return [*(chunk[1:] for chunk in found.snapshots.read()), *(value for _, value in found.payloads())]
+    chunks = found.snapshots.read() if found.snapshot_index else ()
+    return [*(chunk[1:] for chunk in chunks), *(value for _, value in found.payloads())]
 
 
 def copies(disk: FaultyDisk) -> list[list[bytes]]:
@@ -129,6 +130,10 @@ def test_replica_without_space_keeps_its_log_until_the_copy_fits(
     commit(cluster, "A", b"the leader compacts beyond C's log", 2 * LONG)
     cluster["A"].snapshot()
     cluster.settle(0.5)
+    cluster.crash("C", power=False)
+    leave_free(disk, 3 * SEGMENT_BYTES)
+    cluster.restart("C", "A", "B")
+    cluster.settle(0.5)
     assert (recoverable(disk), copies(disk), disk.full_count) == (original, [], 0)
     disk.heal()
     cluster.settle(RETRY_S)
@@ -137,16 +142,14 @@ def test_replica_without_space_keeps_its_log_until_the_copy_fits(
     assert_caught_up(cluster)
 
 
-def test_heartbeat_beyond_the_conflict_commits_nothing_while_the_copy_fails(
-    cluster: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Both histories have a term 2, and the leader's first append ends within it."""
+def fork_with_same_term(cluster: World, *, lost: int) -> int:
+    """Give both histories a term 2, which begins at different entries. Return the last common entry."""
     images = {name: cluster[name].disk_state() for name in "AB"}
     common = cluster["C"].commit_index
     commit(cluster, "A", b"lost", 1)
     cluster.restart_all()
     cluster.elect("A")
-    commit(cluster, "A", b"lost", LONG)
+    commit(cluster, "A", b"lost", lost)
     for name, image in images.items():
         cluster.crash(name)
         cluster[name].set_disk_state(image)
@@ -161,11 +164,60 @@ def test_heartbeat_beyond_the_conflict_commits_nothing_while_the_copy_fails(
     cluster.crash("C")
     cluster.restart("C")
     assert cluster["A"].journal.term_at(common + 2) == cluster["C"].journal.term_at(common + 2)
+    return common
+
+
+def test_last_committed_entry_is_compared_although_its_term_matches(cluster: World) -> None:
+    fork_with_same_term(cluster, lost=LONG)
+    original = recoverable(cluster["C"].disk)
+    reconnect(cluster)
+    assert "has forked" in str(*cluster["C"].user.failures)
+    assert recoverable(cluster["C"].disk) == original
+
+
+def test_heartbeat_beyond_the_conflict_commits_nothing_of_the_old_history(
+    cluster: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader's first append ends within the term that both histories have."""
+    common = fork_with_same_term(cluster, lost=2 * LONG)
+    cluster["A"].engine._replication._progress["C"].next_index = cluster["C"].commit_index + 1
     monkeypatch.setattr(replication, "APPEND_ENTRIES", common + 2 - cluster["C"].commit_index)
     leave_free(cluster["C"].disk, SEGMENT_BYTES)
     reconnect(cluster)
     assert cluster["C"].engine.status().forked_copy_error
     assert max(cluster["A"].match_index("C"), cluster["C"].commit_index) <= common
+    cluster["C"].disk.heal()
+    cluster.settle(RETRY_S + 1)
+    assert_caught_up(cluster)
+
+
+def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_log() -> None:
+    """The leader has compacted the start of the fork, as after a backup, but still has C's last indexes."""
+    with world(trailing_log_bytes=3000) as cluster:
+        cluster.elect("A")
+        original = fork_while_down(cluster, lost=30, new=40, compacted="AB")
+        cluster.crash("A")
+        cluster.restart("A", "B")
+        cluster.elect("B", "AB")  # probes from the end of its log
+        assert cluster["B"].journal.first_index > 10
+        reconnect(cluster)
+        assert copies(cluster["C"].disk) == [original]
+        assert_caught_up(cluster)
+
+
+def test_restarted_leader_with_the_longest_uncommitted_tail_needs_no_copy(cluster: World) -> None:
+    for deposed, successor in ("AB", "BA"):
+        commit(cluster, deposed, b"committed", LONG)
+        cluster.isolate(deposed)
+        cluster.write(deposed, *[b"uncommitted"] * (LONG - 1))
+        cluster.crash(deposed)
+        cluster.elect("C")
+        cluster.crash("C")
+        cluster.restart("C", successor)
+        cluster.elect(successor)  # probes at the first uncommitted entry
+        cluster.restart(deposed)
+        reconnect(cluster)
+        assert (cluster[deposed].applied, copies(cluster[deposed].disk)) == (cluster[successor].applied, [])
 
 
 @pytest.mark.parametrize("fault", ["power failure", "kill", "I/O error"])
