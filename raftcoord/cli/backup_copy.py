@@ -155,7 +155,7 @@ class Copier:
             code, current = await self._send(key, create, Code.CONFLICT)
             is_set = code == Code.CONFLICT
         if is_set:
-            which = "the same" if current[0] == saved.value else "a newer"
+            which = "the same" if current[0] == saved.value else "another"
             self.report.add("variable", key, f"the cluster has {which} value")
         else:
             self.report.add("variable", key)

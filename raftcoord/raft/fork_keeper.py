@@ -86,7 +86,9 @@ class ForkKeeper:
         self._spawn(self._save())
 
     async def _save(self) -> None:
-        while self.is_saving:
+        path = copy_path(self._directory, self._journal)
+        # The log changes only if this replica is elected, in which case nothing overwrites it.
+        while self._saved_path != path == copy_path(self._directory, self._journal):
             self._journal.sync()
             copy = ForkedCopy(self._disk, self._directory, self._journal, self._store.latest)
             try:
@@ -96,8 +98,9 @@ class ForkKeeper:
                 logger.error("forked_copy_failed path=%s error=%r", copy.path, str(error))
                 await asyncio.sleep(RETRY_S)
             else:
-                self._saved_path, self.error, self.is_saving = copy.path, "", False
-                logger.warning("forked_copy_saved path=%s", copy.path)
+                self._saved_path = path
+                logger.warning("forked_copy_saved path=%s", path)
+        self.error, self.is_saving = "", False
 
     def _write(self, copy: ForkedCopy) -> None:
         # Only the empty directory may use the journal's space reserve (invariant 3).

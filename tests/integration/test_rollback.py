@@ -232,3 +232,20 @@ def test_leader_reports_each_rollback_before_its_next_backup_is_due(
         for moves_away in ((), earlier):  # the warning survives a restart
             (warning,) = asyncio.run(run_one_round(moves_away=moves_away))
             assert f"{earlier[-1]} may be the only copy" in warning
+
+
+def test_leader_waits_for_a_backup_that_is_dated_slightly_in_the_future(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its own backup would sort first, which looks like a rollback."""
+
+    async def run() -> None:
+        async with serving(tmp_path, backup_dir=str(tmp_path)) as server:
+            with monkeypatch.context() as patch:
+                patch.setattr(auto_backup, "wall_clock_ms", lambda: round(1000 * (time.time() + 200)))
+                await server._auto_backup._take_if_due()
+            assert 0 < await server._auto_backup._take_if_due() <= 200
+
+    monkeypatch.setattr(AutoBackup, "start", lambda self: None)
+    asyncio.run(run())
+    assert len(list(tmp_path.glob("*.backup"))) == 1

@@ -43,7 +43,7 @@ from raftcoord.objects.queue.replica import chunked_deque, groups, queue, servin
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
-from raftcoord.raft import applier, compaction, read_index, replication
+from raftcoord.raft import applier, compaction, fork_keeper, read_index, replication
 from raftcoord.server.admin import backup
 from raftcoord.server.api import deferred_watches, read_barrier, reads
 from raftcoord.server.config.settings import Limits
@@ -190,6 +190,9 @@ def tuned(values: Mapping[str, int]) -> Iterator[None]:
             module, constant = TUNABLE[name]
             for place in (module, *copies.get(name, ())):
                 stack.enter_context(mock.patch.object(place, constant, value))
+        # Fork detection relies on this bound. A needless forked copy fails the check of a replica's files.
+        in_flight_max = inflight_window.BATCHES_IN_FLIGHT_MAX
+        stack.enter_context(mock.patch.object(fork_keeper, "UNCOMMITTED_COMMANDS_MAX", in_flight_max))
         yield
 
 

@@ -16,6 +16,7 @@ from raftcoord.raft import replication
 from raftcoord.raft.fork_keeper import RETRY_S
 from raftcoord.storage.data_directory import DataDirectory, Excluded
 from raftcoord.storage.forked_copy import ForkedCopy, list_forked_copies
+from raftcoord.storage.journal.memory_log import NO_OP
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 from tests.support.forked_cluster import LONG, commit, fork, reconnect
 from tests.support.manual_cluster_fixtures import world
@@ -175,8 +176,9 @@ def test_last_committed_entry_is_compared_although_its_term_matches(cluster: Wor
     assert recoverable(cluster["C"].disk) == original
 
 
+@pytest.mark.parametrize("restarted", ["", "A", "C"])
 def test_heartbeat_beyond_the_conflict_commits_nothing_of_the_old_history(
-    cluster: World, monkeypatch: pytest.MonkeyPatch
+    cluster: World, monkeypatch: pytest.MonkeyPatch, restarted: str
 ) -> None:
     """The leader's first append ends within the term that both histories have."""
     common = fork_with_same_term(cluster, lost=2 * LONG)
@@ -186,9 +188,56 @@ def test_heartbeat_beyond_the_conflict_commits_nothing_of_the_old_history(
     reconnect(cluster)
     assert cluster["C"].engine.status().forked_copy_error
     assert max(cluster["A"].match_index("C"), cluster["C"].commit_index) <= common
+    if restarted == "C":
+        cluster["A"].engine._replication._progress["C"].match_index = common
+        cluster.crash("C")
+        cluster.restart("C", "A", "B")
+    if restarted == "A":
+        cluster.crash("A")
+        cluster.restart("A", "B", "C")
+        cluster.elect("A", "AB")
+        cluster["A"].engine._replication._progress["C"].next_index = common + 3
     cluster["C"].disk.heal()
     cluster.settle(RETRY_S + 1)
     assert_caught_up(cluster)
+    assert cluster["C"].engine._follower._compared_index is None
+
+
+@BOTH_MESSAGES
+def test_restart_during_a_failing_copy_does_not_splice_the_histories(cluster: World, compacted: str) -> None:
+    images = {name: cluster[name].disk_state() for name in "AB"}
+    commit(cluster, "A", b"lost", 2 * LONG)
+    cluster.restart_all()
+    cluster.elect("A")
+    commit(cluster, "A", b"lost", 3)
+    for name, image in images.items():
+        cluster.crash(name)
+        cluster[name].set_disk_state(image)
+    cluster.restart_all()
+    cluster.isolate("C")
+    cluster.elect("A", "AB")
+    leave_free(cluster["C"].disk, SEGMENT_BYTES)
+    reconnect(cluster)
+    assert cluster["C"].engine.status().forked_copy_error
+    commit(cluster, "A", b"new", 2 * LONG + 3)
+    assert cluster["A"].log[-1][1:] == cluster["C"].log[-1][1:]
+    cluster.crash("C")
+    for name in compacted:
+        cluster[name].snapshot()
+    cluster.restart_all()
+    cluster.elect("A")
+    cluster.settle(1)
+    assert_caught_up(cluster)
+
+
+def test_replica_that_is_elected_while_its_copy_fails_gives_up_the_copy(cluster: World) -> None:
+    original = fork_while_down(cluster)
+    leave_free(cluster["C"].disk, SEGMENT_BYTES)
+    reconnect(cluster)
+    cluster["C"].journal.append(NO_OP)  # as a new leader does
+    cluster.isolate("C")
+    cluster.settle(RETRY_S)
+    assert (cluster["C"].engine.status().forked_copy_error, recoverable(cluster["C"].disk)) == ("", original)
 
 
 def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_log() -> None:
