@@ -24,7 +24,7 @@ from raftcoord.runtime import ReadOnlyDisk, Runtime
 from raftcoord.storage.data_directory import DataDirectory, read_owner
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.journal.memory_log import COMMAND, NO_OP
+from raftcoord.storage.journal.memory_log import COMMAND, NO_OP, UNCOMMITTED_COMMANDS_MAX
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from tests.support.machine_harness import by_leader, entry, snapshot
@@ -385,3 +385,32 @@ def test_recover_reports_no_missing_entries_if_corrupt_batch_held_only_vote(tmp_
     with compare_data_directories([path]) as comparison:
         assert comparison.most_up_to_date.last == (1, 4)
         assert not any("are missing" in defect for defect in comparison.replicas[0].defects)
+
+
+@pytest.mark.parametrize("is_forked", [False, True])
+def test_recover_tells_two_forks_from_tails_of_two_deposed_leaders(tmp_path: Path, is_forked: bool) -> None:
+    length = UNCOMMITTED_COMMANDS_MAX + is_forked
+    logs = {f"r{term}": [1, 1, *[term] * length] for term in (2, 3, 4)}
+    with compare_data_directories([*make_cluster(tmp_path, logs).values()]) as comparison:
+        groups = [[each.id for each in group] for group in comparison.histories()]
+        assert groups == ([["r4"], ["r3"], ["r2"]] if is_forked else [["r2", "r3", "r4"]])
+        assert [each.id for each in comparison.conflicts] == (["r2", "r3"] if is_forked else [])
+        assert comparison.has_all_acknowledged_writes == (not is_forked)
+
+
+def test_repeated_recover_keeps_first_result_and_never_mixes_results(tmp_path: Path) -> None:
+    old = make_cluster(tmp_path, {"r1": [1, 1]})["r1"]
+    first, second = tmp_path / "first", tmp_path / "second"
+
+    def contents() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in first.rglob("*") if path.is_file()}
+
+    with compare_data_directories([old]) as comparison:
+        recover(comparison.most_up_to_date, str(first), "r1", now_ms=NOW_MS)
+        before = contents()
+        with pytest.raises(BackupError, match="already holds a replica's data"):
+            recover(comparison.most_up_to_date, str(first), "r1", now_ms=NOW_MS)
+        assert contents() == before
+        recover(comparison.most_up_to_date, str(second), "r1", now_ms=NOW_MS)
+    for other in (old, str(second)):
+        assert "belong to different clusters" in refusal(str(first), other)

@@ -207,3 +207,41 @@ async def test_boot_id_relay_skips_peers_of_first_release() -> None:
         engine._configuration.boot_id_relay._announce_at = 0.0
         engine._configuration.boot_id_relay.announce_boot_id(["a"])
         assert [peer for peer, _ in engine._outbox.waiting] == ["a"]
+
+
+def test_rollback_detection_follows_each_boot_that_a_peer_has_seen() -> None:
+    a, b = Replica("a"), Replica("b")
+    for _ in range(3):
+        older = a.disk.contents()
+        a.start()  # no peer sees this boot, so the replica cannot have voted in it
+        a.disk.put(older)
+        a.start()
+        assert a.meets(b)
+        newest = a.disk.contents()
+        b.start()
+        a.disk.put(older)
+        a.start()
+        assert not a.meets(b)
+        a.disk.put(newest)
+
+
+def test_second_crash_loop_is_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.storage.boot_history.BOOT_IDS_MAX", 2)
+    a, b = Replica("a"), Replica("b")
+    assert a.meets(b)
+    for _ in range(2):
+        for _ in range(3):
+            a.start()
+        assert a.meets(b)
+
+
+def test_each_boot_needs_its_own_quorum() -> None:
+    a, b = Replica("a"), Replica("b")
+    for _ in range(2):
+        a.start()
+        for has_stored in (False, True):
+            a.boot_history.record_peer_boot(
+                "b", b.data_directory.identity, b.boot_history.boot_id, has_stored=has_stored
+            )
+            assert a.boot_history.can_activate("a", "abc") == has_stored
+        assert not a.boot_history.can_activate("a", "abcd")

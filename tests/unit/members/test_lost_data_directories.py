@@ -17,11 +17,11 @@ from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import REJOINS_PER_DAY_MAX, MemberChanges
 from raftcoord.simulator.faults.bit_rot import _journal_ranges
-from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, read_owner
 from raftcoord.storage.errors import DataDirectoryDamaged
 from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker, mark_for_rejoin
 from raftcoord.testing.world.faulty_disk import FaultyDisk
-from tests.support.autojump_loop import let_pass, until
+from tests.support.autojump_loop import LoopClock, let_pass, until
 from tests.support.engine_cluster import Cluster, Member, cluster
 from tests.support.manual_replica import SeededRng
 from tests.support.membership_helpers import SteadyLog, until_voter, until_voter_count
@@ -267,3 +267,47 @@ def test_data_directory_can_be_archived_for_rejoin_repeatedly() -> None:
         assert disk.contents()["/data/given_up/identity"] == b"%d" % number
         assert "/data/identity" not in disk.contents()
         clear_rejoin_marker(disk, "/data")
+
+
+@pytest.mark.parametrize("fault", ["corruption", "rollback of the log", "rollback of a boot"])
+async def test_rejoined_replica_rejoins_again_after_same_fault_but_not_after_crash(fault: str) -> None:
+    async with cluster(heal_pause_s=0) as running:
+        await settled(running)
+        victim = (await running.followers())[0]
+        for value in (b"first", b"second"):
+            old_id, older = victim.engine.status().id, victim.disk.contents()
+            await victim.kill()
+            await victim.start()
+            if fault == "rollback of the log":
+                older = victim.disk.contents()
+            await running.write(value)
+            await running.agree()
+            assert (victim.engine.status().id, victim.user.failures) == (old_id, [])
+            if fault == "corruption":
+                await corrupt_boot_history(victim)
+                await victim.start()
+            else:
+                await victim.kill()
+                victim.disk.put(older)
+                await victim.start()
+                await restart_to_rejoin(victim)
+            await until_voter(victim)
+            await settled(running)
+            assert victim.engine.status().id != old_id
+            assert read_owner(victim.disk, "/data/given_up").id == old_id
+        await running.agree()
+
+
+async def test_second_lost_data_directory_delays_rejoin_of_that_replica_only() -> None:
+    pause_s, clock = 15, LoopClock()
+    async with cluster(heal_pause_s=pause_s) as running:
+        await settled(running)
+        repeated, other = await running.followers()
+        started_at, was_delayed = clock.now(), []
+        for lost in (repeated, other, repeated):
+            await wipe_data_directory(lost)
+            await restart_to_rejoin(lost)
+            was_delayed.append(clock.now() - started_at >= pause_s)
+            await until_voter(lost)
+            await settled(running)
+        assert was_delayed == [False, False, True]

@@ -312,3 +312,45 @@ def test_concurrent_joiners_do_not_starve_promotion_to_voter(newcomers: str) -> 
         if changes.propose_next_change():
             break
     assert len(log.changes) == 1
+
+
+async def test_member_remove_is_rejected_in_each_outage_and_accepted_afterwards(running: Cluster) -> None:
+    away, other = await running.followers()
+    removal = partial(remove_member, name=other.name)
+    for _ in range(2):
+        await running.write(b"value")
+        await running.agree()
+        await away.kill()
+        with pytest.raises(RequestImpossible, match=f"no response from {away.name}"):
+            await running.change(removal)
+        await away.start()
+    await running.change(removal)  # requested before the restarted voter has responded
+    await until_voter_count(running, 2)
+
+
+async def test_second_member_of_same_name_runs_until_its_own_removal(running: Cluster) -> None:
+    leader, removed = await running.leader(), []
+    for value in (b"first", b"second"):
+        member = await join(running, "d", leader)
+        await running.write(value)
+        await running.agree()
+        assert not member.user.failures
+        await member.kill()
+        await running.change(partial(remove_member, name="d"))
+        removed.append(member)
+    for member in removed:
+        await member.start()
+    await until(lambda: all(member.user.failures for member in removed))
+    assert all("removed from its cluster" in str(member.user.failures[0]) for member in removed)
+
+
+async def test_pending_member_changes_are_limited_in_each_burst(
+    one: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.raft.member_changes.REQUESTS_MAX", 2)
+    await one.leader()
+    for _ in range(2):
+        requests = [one.change(lambda current: current) for _ in range(3)]
+        *accepted, refused = await asyncio.gather(*requests, return_exceptions=True)
+        assert accepted == [None, None]
+        assert "too many pending membership changes (limit 2)" in str(refused)

@@ -375,3 +375,42 @@ async def test_restore_never_evicts_newer_or_unrelated_cluster(store: str, count
             await member.start(with_counter(counter, store))
         await let_pass(LONG_S)
         assert not any(map(was_removed, others))
+
+
+async def test_cluster_that_was_recovered_twice_evicts_members_of_original_cluster() -> None:
+    async with cluster() as running:
+        for _ in range(2):
+            await lose_all(running)
+            await recover(running["b"])
+            running.acked.clear()  # `recover` leaves out the snapshot
+            await running["b"].start()
+        for name in "ac":
+            await running[name].start()
+        await until(lambda: was_removed(running["a"]) and was_removed(running["c"]))
+        assert await running.leader() is running["b"]
+
+
+async def test_half_of_old_voters_does_not_block_recovery() -> None:
+    async with cluster("ab") as running:
+        await settled(running)
+        await lose_all(running)
+        await recover(running["b"])
+        await running["a"].start()
+        await running["b"].start()
+        await until(lambda: was_removed(running["a"]))
+        assert await running.leader() is running["b"]
+
+
+async def test_restart_of_recovered_replica_does_not_repeat_probation() -> None:
+    """It has served, so giving way to the old quorum would lose acknowledged writes."""
+    async with cluster() as running:
+        await settled(running)
+        await lose_all(running)
+        await recover(running["b"])
+        await running["b"].start()
+        await running.write(b"after")
+        await running["b"].kill()
+        for name in "acb":
+            await running[name].start()
+        await until(lambda: was_removed(running["a"]) and was_removed(running["c"]))
+        assert (await running.leader()).values.applied == [b"before", b"after"]

@@ -398,3 +398,14 @@ async def test_dialed_duplicate_process_is_rejected_without_recording_boot_id(
     assert link.was_refused
     assert a.handshake.boot_history.last_boot_of("b") == known
     assert a.up == ["b"]
+
+
+async def test_duplicate_process_is_rejected_until_original_stops(addresses: dict[str, str]) -> None:
+    a, b = await connected_pair(addresses)
+    [elsewhere] = free_addresses(1)
+    twin = await b.twin({**addresses, "b": elsewhere}).start()
+    await until(lambda: a.transport.refused_count >= 2)
+    assert (a.events, twin.events) == (["up b"], [])
+    await b.transport.stop()
+    await until(lambda: twin.up)
+    assert a.handshake.boot_history.last_boot_of("b")[1] == twin.handshake.boot_history.boot_id

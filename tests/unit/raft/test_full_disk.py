@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftcoord.objects.variable import operations as variable
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.raft import applier
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.runtime import Runtime
@@ -21,7 +21,7 @@ from raftcoord.server.runner import run_replica
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from tests.support.autojump_loop import LoopClock, let_pass, until
-from tests.support.engine_cluster import Member, cluster
+from tests.support.engine_cluster import Cluster, Member, cluster
 from tests.support.manual_replica import Values
 from tests.support.server_harness import NAME, RawClient, make_config
 
@@ -228,3 +228,44 @@ async def test_disk_error_other_than_enospc_exits_process(tmp_path: Path, number
     error = await process.ends()
     assert isinstance(error, FatalError)
     assert len(process.made) == 1
+
+
+async def test_replica_waits_for_space_each_time_the_disk_fills(tmp_path: Path) -> None:
+    process = Process(tmp_path)
+    for _ in range(2):
+        count = len(process.started) or 1
+        client = await RawClient.with_session(await process.serves(count))
+        process.disk.fail_with(errno.ENOSPC, kind="sync")
+        process.disk.capacity_bytes = 0
+        client.send([1, 0, variable.Set(NAME, b"unknown")])
+        await client.rest()
+        await let_pass(20)
+        assert process.made[-1].observe().is_waiting_for_space
+        process.disk.capacity_bytes = None
+        assert not (await process.serves(count + 1)).observe().is_waiting_for_space
+    await process.stop()
+
+
+async def fail_snapshot(member: Member) -> None:
+    """Request a snapshot while the disk is too full for it, then free the space."""
+
+    def refuse(kind: str, path: str) -> None:
+        if kind == "pwrite" and path.startswith("/data/snapshots/"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    member.disk.on_operation = refuse
+    with pytest.raises(RequestImpossible, match="No space left"):
+        await member.engine.snapshot()
+    assert not member.engine.has_room
+    member.disk.on_operation = None
+    await until(lambda: member.engine.has_room)
+
+
+async def test_snapshot_request_fails_each_time_the_disk_is_full_and_only_then(one: Cluster) -> None:
+    engine = one["a"].engine
+    for _ in range(2):
+        await one.write(b"value")
+        before = engine.status().snapshot_index
+        await fail_snapshot(one["a"])
+        assert engine.status().snapshot_index == before
+        assert await engine.snapshot() > before

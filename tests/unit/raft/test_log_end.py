@@ -15,11 +15,13 @@ from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
 from raftcoord.raft.mark_writer import MarkWriter
 from raftcoord.runtime import RealDisk
+from raftcoord.simulator.faults.bit_rot import stored_batches
 from raftcoord.storage.errors import DurableMark, FatalError
 from raftcoord.storage.journal.batch_format import MAGIC
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
+from raftcoord.storage.vote_floor import VoteFloor
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from tests.support.autojump_loop import LoopClock, let_pass, until
 from tests.support.engine_cluster import Cluster, Member, cluster
@@ -327,3 +329,86 @@ def test_torn_sync_mark_reads_as_old_or_new_value() -> None:
     for cut in range(len(new)):
         disk.put({SYNCED: new[:cut] + old[cut:]})
         assert SyncedMark(disk, "/data").read(is_required=True) in marks
+
+
+def archived(member: Member, directory: str) -> dict[str, bytes]:
+    """Return the files in an archive of the data directory."""
+    files = member.disk.contents()
+    return {path: data for path, data in files.items() if path.startswith(f"/data/{directory}/")}
+
+
+def corrupt_first_batch(member: Member) -> None:
+    """Flip a bit in the body of the journal's first batch."""
+    batch = stored_batches(member.disk)[0]
+    data = bytearray(member.disk.contents()[batch.path])
+    data[batch.end - 8] ^= 1
+    change_files(member, {batch.path: bytes(data)})
+
+
+SECOND_FAULTS: dict[str, Callable[[Member], None]] = {
+    "bit flip": corrupt_first_batch,
+}
+
+
+@pytest.mark.parametrize("fault", SECOND_FAULTS)
+async def test_second_log_repair_before_catch_up_keeps_first_archive(running: Cluster, fault: str) -> None:
+    """Without the leader, the archive holds the only copy of an acknowledged write."""
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
+    flip(holder)
+    await holder.start()
+    await holder.kill()
+    first = archived(holder, "damaged")
+    SECOND_FAULTS[fault](holder)
+    await holder.start()
+    await holder.kill()
+    assert archived(holder, "damaged").keys() > first.keys()
+    with open_offline_replica(holder.disk, "/data") as replica:
+        assert b"\0acknowledged" in [command for run in replica.runs for command, _, _ in run]
+    await assert_write_survives(running, leader, holder, absent)
+
+
+async def test_second_log_repair_after_catch_up_replaces_archive_and_vote_floor(running: Cluster) -> None:
+    await let_pass(2)
+    victim, older = (await running.followers())[0], {}
+    for value in (b"first", b"second"):
+        await running.write(value)
+        await running.agree()
+        await victim.kill()
+        reached = victim.engine._journal.synced.durable_mark
+        flip(victim, value)
+        await victim.start()
+        assert DurableMark(*read_fields(victim.disk, VOTE_FLOOR)["reached"]) == reached
+        archive = archived(victim, "damaged")
+        assert archive
+        assert archive.keys().isdisjoint(older)
+        older = archive
+        await until(lambda: VOTE_FLOOR not in victim.disk.files)
+
+
+def test_vote_floor_only_rises_and_ends_exactly_at_its_entry() -> None:
+    disk = FaultyDisk()
+    disk.make_directory("/data")
+    for reached, expected in [((3, 2, 9), (3, 2, 9)), ((4, 1, 20), (4, 2, 9)), ((3, 3, 2), (4, 3, 2))]:
+        assert VoteFloor(disk, "/data").raise_to(DurableMark(*reached)) == expected
+    journal = Journal.open(disk=disk, directory="/data", segment_bytes=8192, snapshot=None)
+    for index in (1, 2):
+        assert VoteFloor(disk, "/data").last_entry == (3, 2)
+        journal.add(b"value", index, 3)
+        journal.sync()
+        VoteFloor(disk, "/data").clear_if_caught_up(journal)
+    assert VOTE_FLOOR not in disk.files
+
+
+@pytest.mark.parametrize("path", ["/data/identity", "/data/starts"])
+async def test_second_disk_fault_before_admission_keeps_rejoin_archive(running: Cluster, path: str) -> None:
+    """Another rejoin would replace the archive, which `recover` may need, with an empty log."""
+    _, holder, _ = await acknowledge_on_two_replicas(running)
+    make_unreadable(path, holder)
+    await holder.start()
+    await holder.kill()
+    archive = archived(holder, "given_up")
+    assert any(b"acknowledged" in data for data in archive.values())
+    make_unreadable(path, holder)
+    with pytest.raises(FatalError, match="raftcoord recover"):
+        await holder.start()
+    assert archived(holder, "given_up") == archive

@@ -245,3 +245,90 @@ def test_segment_check_finds_corruption_in_bounded_steps() -> None:
     corrupt[end - 20] ^= 1
     with pytest.raises(ValueError, match="corrupt batch"):
         list(check_segment(bytes(corrupt), number, end))
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+async def test_scrubber_rewrites_second_corruption_without_restart(what: str) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S) as members:
+        a = members["a"]
+        await members.write(b"value")
+        await a.engine.snapshot()
+        for count in (1, 2):
+            await members.write(b"behind %d" % count)
+            rot = inject_bit_flip(a, what, count)
+            await rounds(a, 3)
+            assert a.engine.status().counters["disk_damages"] == count
+            assert rot.path not in a.disk.files or not rot.is_present(a.disk)
+
+
+@pytest.mark.parametrize("heal", [False, True])
+async def test_scrubber_finds_second_corruption_of_same_metadata_file(heal: bool) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S, heal=heal) as members:
+        a, path = members["a"], "/data/synced"
+        await members.write(b"value")
+        await rounds(a, 2)
+        intact = a.disk.contents()[path]
+        for count in (1, 2):
+            a.disk.put_file(path, b"corrupt")
+            await rounds(a, 1)
+            assert (path in a.engine.status().unrepaired) == (not heal)
+            if not heal:
+                a.disk.put_file(path, intact)
+            await rounds(a, 1)
+            assert not a.engine.status().unrepaired
+            assert a.engine.status().counters["disk_damages"] == count
+
+
+async def test_scrubber_counts_read_errors_separately_in_each_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S) as members:
+        a, errors = members["a"], []
+        open_direct = a.disk.open_direct
+
+        def open_or_fail(path: str) -> object:
+            if path == "/data/identity" and errors:
+                raise errors.pop()
+            return open_direct(path)
+
+        monkeypatch.setattr(a.disk, "open_direct", open_or_fail)
+        for failed_reads, corruptions in [(2, 0), (2, 0), (3, 1), (2, 1), (3, 2)]:
+            errors += [OSError(errno.EIO, "Input/output error")] * failed_reads
+            await rounds(a, 1)
+            assert not errors
+            assert a.engine.status().counters["disk_damages"] == corruptions
+
+
+async def test_segment_deleted_by_compaction_during_scrub_is_not_corruption() -> None:
+    async with cluster("a", scrub_every_s=EVERY_S, trailing_log_bytes=0) as members:
+        a = members["a"]
+        for _ in range(8):
+            await members.write(b"." * 40_000)
+        await rounds(a, 1)
+        await until(lambda: a.engine._scrubber._is_scrubbing)
+        before = set(a.disk.files)
+        await a.engine.snapshot()
+        assert a.engine._scrubber._is_scrubbing
+        assert len(before - a.disk.files.keys()) > 2
+        await rounds(a, 1)
+        assert a.engine.status().counters["disk_damages"] == 0
+
+
+async def test_follower_rejects_each_corrupt_snapshot_and_no_intact_snapshot(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(scrubber, "REWRITE_RETRY_S", 0.0)
+    async with cluster(trailing_log_bytes=0, heartbeat_ms=15) as members:
+        leader, (follower, _) = await members.leader(), await members.followers()
+        for is_corrupt in (True, False, True):
+            await follower.kill()
+            await members.write(*(b"value %d" % number for number in range(20)))
+            index = await leader.engine.snapshot()
+            caplog.clear()
+            if is_corrupt:
+                inject_bit_flip(leader, "snapshot", 3)
+            await follower.start()
+            await members.agree()
+            await members.write(b"caught up")
+            await let_pass(0.1)
+            assert follower.engine.status().snapshot_index >= index
+            assert ("snapshot_refused" in caplog.text) == is_corrupt
+            assert ("files_written_anew" in caplog.text) == is_corrupt

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
+from types import SimpleNamespace
+
 import pytest
 
 from raftcoord.storage.bad_sectors import BadSectorReader
@@ -107,3 +111,31 @@ def test_unreadable_small_file_counts_as_corrupt_if_other_metadata_is_readable(l
     disk.put({lost: b"lost", "/data/starts": b"", other: b"readable"})
     disk.files[lost].lost.add(0)
     assert BadSectorReader(disk, lost).pread(4, 0) == b"\xff" * 4
+
+
+def test_each_bad_sector_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    disk, offsets = FaultyDisk(), (PAGE_BYTES, 3 * PAGE_BYTES)
+    disk.put({"/f": bytes(4 * PAGE_BYTES)})
+    reader = BadSectorReader(disk, "/f")
+    for count, at in enumerate(offsets, 1):
+        assert not reader.has_bad_pages_from(at)
+        make_unreadable(disk, "/f", at)
+        assert reader.pread(4 * PAGE_BYTES, 0).count(0xFF) == count * PAGE_BYTES
+        assert reader.has_bad_pages_from(at)
+    assert caplog.messages == [f"sector_unreadable file=/f offset={at}" for at in offsets]
+
+
+def test_sector_that_is_readable_at_the_last_attempt_is_not_bad() -> None:
+    disk, data = FaultyDisk(), b"." * 2 * PAGE_BYTES
+    disk.put({"/f": data})
+    reader, attempts = BadSectorReader(disk, "/f"), itertools.cycle([False, False, True])
+    file = reader.file
+
+    def pread(length: int, offset: int) -> bytes:
+        if length > PAGE_BYTES or not next(attempts):
+            raise OSError(errno.EIO, "Input/output error")
+        return file.pread(length, offset)
+
+    reader.file = SimpleNamespace(pread=pread)
+    assert reader.pread(len(data), 0) == data
+    assert not reader.has_bad_pages_from(0)

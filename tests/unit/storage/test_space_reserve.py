@@ -199,3 +199,28 @@ def test_space_reserve_allocates_and_releases_real_disk_blocks(
     with pytest.raises(OSError):  # the message depends on the file system
         held.allocate(2**62)
     assert (tmp_path / "reserve").stat().st_size == 700_000
+
+
+async def test_each_full_disk_is_logged_once_and_an_exact_fit_is_not(
+    disk: FaultyDisk, reserves: Reserves, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    await reserves.resize(1000)
+    disk.capacity_bytes = sum(map(len, disk.contents().values()))
+    for _ in range(2):
+        caplog.clear()
+        await reserves.resize(1000)
+        assert not caplog.messages
+        with contextlib.closing(ReservedDisk(disk, reserves.journal).open("/data/file", create=True)) as file:
+            for offset in (0, 300):
+                file.pwrite(b"x" * 300, offset)
+                await reserves.resize(1000)
+                assert not reserves.has_room
+                assert not reserves.needs_resize(1000)  # until the retry is due
+                await let_pass(0.002)
+                assert reserves.needs_resize(1000)
+        disk.remove("/data/file")
+        await reserves.resize(1000)
+        assert reserves.is_at_rest
+        events = [text.split()[0] for text in caplog.messages]
+        assert events == ["reserve_used", "disk_is_full", "disk_has_room"]
