@@ -28,6 +28,7 @@ from raftcoord.storage.errors import DurableMark, LogEndUnproven, journal_damage
 from raftcoord.storage.journal.batch_format import STAMPED, BatchHead
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import CLEAR, RECORD, hard_state_record
+from raftcoord.storage.journal.salvage import JournalRuns
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,
     StoredSegment,
@@ -104,8 +105,10 @@ def repair_log(
     archive, vote_floor = f"{data_dir}/{DAMAGED_DIRECTORY}", VoteFloor(disk, data_dir)
     disk.make_directory(archive)
     disk.sync_directory(data_dir)
-    if vote_floor.durable_mark is None:  # otherwise `raftcoord recover` may still need the archive
-        for name in disk.list_directory(archive):
+    # Until the log has caught up after an earlier repair, `raftcoord recover` may still need the archive.
+    archived = disk.list_directory(archive) if vote_floor.durable_mark is None else []
+    if archived and not _is_intact_but_short(disk, journal, end):
+        for name in archived:
             disk.remove(f"{archive}/{name}")
     first = SyncedBatch(end.number + 1, vote_floor.raise_to(end.durable_mark))
     old = segment_numbers(disk, journal)
@@ -117,6 +120,14 @@ def repair_log(
     if vote_floor.is_repairing:
         vote_floor.is_repairing = False
         vote_floor.rewrite()
+
+
+def _is_intact_but_short(disk: Disk, journal: str, end: SyncedBatch) -> bool:
+    """Whether an intact WAL ends before its durable mark, as when a repaired replica loses `promise`."""
+    runs = JournalRuns(disk, journal)
+    runs.read()
+    reached = end.durable_mark.last_entry
+    return not runs.gaps and all(log.durable_mark.last_entry < reached for log in runs.logs)
 
 
 def _write_empty_log(disk: Disk, journal: str, segment: int, first: SyncedBatch, salt: bytes) -> None:

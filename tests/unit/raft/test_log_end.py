@@ -347,6 +347,7 @@ def corrupt_first_batch(member: Member) -> None:
 
 SECOND_FAULTS: dict[str, Callable[[Member], None]] = {
     "bit flip": corrupt_first_batch,
+    "vote floor lost": lambda member: change_files(member, {VOTE_FLOOR: None}),
 }
 
 
