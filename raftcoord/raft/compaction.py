@@ -107,6 +107,7 @@ class Compaction:
     def on_snapshot_installed(self, index: int) -> None:
         """Record that a snapshot from the leader has replaced the state."""
         self.snapshot_index = index
+        self.last_error = None
         self.bytes_since_snapshot = 0
         self._commands_at_snapshot = self._state_machine.commands_applied
 

@@ -269,3 +269,18 @@ async def test_snapshot_request_fails_each_time_the_disk_is_full_and_only_then(o
         await fail_snapshot(one["a"])
         assert engine.status().snapshot_index == before
         assert await engine.snapshot() > before
+
+
+async def test_snapshot_from_leader_ends_error_of_earlier_full_disk() -> None:
+    async with cluster(trailing_log_bytes=0) as members:
+        leader, (follower, _) = await members.leader(), await members.followers()
+        await members.write(b"value")
+        await members.agree()
+        await fail_snapshot(follower)
+        leader.network.unreachable, follower.network.unreachable = {follower.address}, {leader.address}
+        follower.engine._transport.close_links("partition")
+        await members.write(b"missed", b"compacted")
+        index = await leader.engine.snapshot()
+        leader.network.unreachable, follower.network.unreachable = set(), set()
+        await members.agree()
+        assert await follower.engine.snapshot() == index
