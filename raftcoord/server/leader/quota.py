@@ -137,6 +137,9 @@ class Quota:
     def demote(self) -> None:
         """Stop enforcing the quota, and fall back to this replica's own limit."""
         self._is_leading = self._is_in_flight = self._awaits_reports = False
+        # A voter may change its limit under another leader, and be down when this replica leads again.
+        # Its old report would then override the newer limit in the log.
+        self._voter_reports = {}
         self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
 
     def poll_if_near_limit(self) -> None:
