@@ -206,6 +206,18 @@ def test_kombu_auto_delete_queue_is_removed_with_last_consumer(connection, url, 
     assert eventually(lambda: not list(store.names()))  # including the unacknowledged message
 
 
+def test_kombu_delete_if_empty_spares_a_queue_with_messages_each_time(connection, store):
+    jobs = KombuQueue("jobs", Exchange("e"), "k")(connection)
+    for number in range(2):
+        jobs.declare()
+        Producer(connection).publish(number, exchange="e", routing_key="k")
+        jobs.delete(if_empty=True)
+        assert list(store.names("bindings/"))
+        assert jobs.get(no_ack=True).payload == number
+        jobs.delete(if_empty=True)
+        assert list(store.names()) == []
+
+
 def test_kombu_messages_expire_by_message_or_queue_ttl(connection, store):
     short = KombuQueue("short", Exchange("e"), "k", message_ttl=0.05)
     send(connection, "q", "expires", expiration=0.05)

@@ -50,13 +50,18 @@ async def test_voter_that_receives_nothing_degrades_cluster_until_link_is_repair
             return verdict(leader.status(), deaf.status(), other.status())
 
         assert (await verdict_after(10)).startswith("HEALTHY")
-        with monkeypatch.context() as patch:
-            patch.setattr(deaf._engine, "_receive", lambda peer, message: None)
-            await until(lambda: not deaf.status()["ready"])
-            assert (await verdict_after(1)).startswith("HEALTHY")
-            assert await verdict_after(6) == f"DEGRADED: {deaf.config.name} receives nothing from the leader"
-            assert deaf.frontend.monitor.out_of_sync_s(deaf.status()["term"] + 1) == 0  # after an election
-        assert (await verdict_after(10)).startswith("HEALTHY")
+        for _ in range(2):
+            with monkeypatch.context() as patch:
+                patch.setattr(deaf._engine, "_receive", lambda peer, message: None)
+                await until(lambda: not deaf.status()["ready"])
+                assert (await verdict_after(1)).startswith("HEALTHY")
+                assert (
+                    await verdict_after(6) == f"DEGRADED: {deaf.config.name} receives nothing from the leader"
+                )
+                assert (
+                    deaf.frontend.monitor.out_of_sync_s(deaf.status()["term"] + 1) == 0
+                )  # after an election
+            assert (await verdict_after(10)).startswith("HEALTHY")
 
 
 @pytest.mark.parametrize(

@@ -238,15 +238,16 @@ async def test_connect_error_reports_different_cluster_at_same_address(
 ) -> None:
     Replicas(peer)
     await client.connect()
-    Replicas(peer, cluster="Q", session=3)
-    peer.connections[-1].transport.abort()
-    await until(lambda: client.state is ClientState.SUSPENDED)
-    with pytest.raises(NotConnected, match="another cluster than before"):
-        await aio.Variable("x", client).set(1, timeout="20s")
-    with pytest.raises(NotConnected, match=r"another cluster than before$"):
-        await client.connect("20s")
-    Replicas(peer)
-    await aio.Variable("x", client).set(1)
+    for _ in range(2):
+        Replicas(peer, cluster="Q", session=3)
+        peer.connections[-1].transport.abort()
+        await until(lambda: client.state is ClientState.SUSPENDED)
+        with pytest.raises(NotConnected, match="another cluster than before"):
+            await aio.Variable("x", client).set(1, timeout="20s")
+        with pytest.raises(NotConnected, match=r"another cluster than before$"):
+            await client.connect("20s")
+        Replicas(peer)
+        await aio.Variable("x", client).set(1)
 
 
 async def test_client_accepts_replacement_of_cluster_without_identity(tmp_path: Path) -> None:
@@ -523,3 +524,21 @@ async def test_cluster_with_older_data_is_refused_and_both_causes_are_named(
     await asyncio.sleep(1)
     with pytest.raises(NotConnected, match=r"older data .* restore .* stop its old .* rolled back.* recover"):
         await aio.Variable("v", client).set(1, timeout=5)
+
+
+@unconnected()
+async def test_predecessor_of_each_restored_cluster_is_refused(peer: Peer, client: aio.Client) -> None:
+    async def write_to_cluster_at(session: int) -> None:
+        Replicas(peer, session=session)
+        peer.connections[-1].transport.abort()
+        await let_pass(1)
+        await aio.Variable("v", client).set(1, timeout=5)
+
+    Replicas(peer, session=100)
+    await client.connect()
+    for session in (200, 300):
+        await write_to_cluster_at(session)
+        await write_to_cluster_at(session)  # a restart keeps the session
+        with pytest.raises(NotConnected, match="older data"):
+            await write_to_cluster_at(session - 1)
+    assert len(peer.of(variables.Set)) == 4

@@ -65,6 +65,7 @@ async def test_write_without_ttl_restarts_the_stored_ttl(peer: Peer, client, mak
 async def test_zero_removes_the_ttl(peer: Peer, client, make, use):
     harness = serve(peer, harness_at())
     await use(make("x", client, unused_ttl="1s"))
+    harness.let_pass(1)  # at time 0, an immediate deadline would look like no deadline
     await use(make("x", client, unused_ttl=0))
     assert exists_after(harness, 10_000)
 
@@ -124,6 +125,39 @@ def test_timer_starts_when_the_last_holder_or_waiter_is_gone(operations):
     assert exists_after(harness, 5000)
     harness.expire(user)
     assert exists_after(harness, 999)
+    assert not exists_after(harness, 1)
+
+
+@each_use
+@unconnected()
+async def test_recreated_object_expires_only_by_its_own_ttl(peer: Peer, client, make, use):
+    harness = serve(peer, harness_at())
+    for ttl in ("1s", "1s", None):
+        await use(make("x", client, unused_ttl=ttl))
+        for milliseconds, exists in ((999, True), (1, ttl is None)):
+            harness.let_pass(milliseconds)  # a restore would discard a leftover deadline
+            assert bool(harness.ask(Find([KEY]))[1]) == exists
+
+
+def test_timer_of_a_deleted_topic_spares_its_successor():
+    harness = harness_at()
+    user = harness.open()
+    user.send(topic.PublishTimed(KEY, None, None, None, [b"1"], 1000))
+    user.send(topic.Delete(KEY))
+    user.send(topic.Publish(KEY, 10, 1000, 0, [b"2"]))
+    harness.let_pass(1000)
+    assert exists_after(harness, 0)
+
+
+def test_each_waiter_stops_a_running_timer():
+    harness = harness_at()
+    harness.open().send(latch.CountDownTimed(KEY, 2, 1, 1000))
+    for _ in range(2):
+        waiter = harness.open()
+        waiter.send(latch.Wait(KEY, 2))
+        assert exists_after(harness, 5000)
+        harness.expire(waiter)
+        assert exists_after(harness, 999)
     assert not exists_after(harness, 1)
 
 

@@ -85,6 +85,14 @@ def test_prefix_has_the_thresholds_and_hysteresis_of_the_store(store, restores):
         assert store.usage == ("a/", percent * 1000, QUOTA_BYTES, state)
 
 
+def test_quota_that_is_set_again_counts_the_changes_since_its_removal(store):
+    for percent in (100, 99) * 2:
+        store.set_quota(0)
+        store.fill(percent)
+        store.set_quota(QUOTA_BYTES)
+        assert store.send(Set(INSIDE, b"1"))[0] == (Code.STORE_FULL if percent == 100 else Code.OK)
+
+
 def test_full_prefix_refuses_only_its_own_data(store):
     store.fill(100)
     for name in ("a/x", "a/b/c", ("a", 1), ("a/b", "c"), b"a/x", (("a", "b"), "c")):

@@ -17,7 +17,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
-from raftcoord.server.health.agreed_clock import SAMPLE_TTL_S, AgreedClock
+from raftcoord.server.health.agreed_clock import SAMPLE_TTL_S, SKEW_LIMIT_MS, AgreedClock
 from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.timekeeper import CONFIRM_TIMEOUT_S, Timekeeper
 from tests.support.machine_harness import entry
@@ -133,6 +133,19 @@ def test_agreed_clock_follows_majority_and_log_breaks_ties(
     leader.off_ms = own_ms
     leader.hear(*peers_ms)
     assert leader.agreed.now_ms() - leader.true_ms == expected_ms
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_each_clock_skew_is_corrected_and_logged_once(sign: int, caplog: pytest.LogCaptureFixture) -> None:
+    leader = Leader()
+    leader.hear(0, 0)
+    for count in (1, 2):
+        leader.off_ms = sign * (SKEW_LIMIT_MS - 1)
+        assert leader.agreed.now_ms() == leader.true_ms + leader.off_ms
+        leader.off_ms = sign * SKEW_LIMIT_MS
+        assert [leader.agreed.now_ms() for _ in range(2)] == [leader.true_ms] * 2
+        logged = [text.partition(":")[0] for text in caplog.messages]
+        assert logged == [f"clock_differs off_ms={leader.off_ms}"] * count
 
 
 def test_peer_clock_sample_is_extrapolated_until_its_ttl_expires() -> None:

@@ -63,6 +63,14 @@ def test_slow_commit_warning_ends(windows: int, latencies_s: list[float], is_lea
     assert leader.run(windows, latencies_s, is_leader=is_leader) is None
 
 
+def test_each_slow_period_is_compared_with_healthy_commits_only() -> None:
+    leader = Leader()
+    for _ in range(3):
+        assert leader.run(1, [0.002] * 20) is None
+        assert leader.run(2, [0.05] * 20) is None
+        assert leader.run(HISTORY_WINDOWS // 2, [0.05] * 20) == pytest.approx((0.05, 0.002))
+
+
 async def test_slow_commits_warn_and_suggest_transfer_but_keep_leader(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         leader, followers = await leader_and_followers(servers)

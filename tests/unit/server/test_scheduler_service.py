@@ -142,6 +142,16 @@ async def test_scheduled_run_does_not_fire_twice_after_clock_is_set_back(missed:
     assert fired == list(range(10, 451, 10))
 
 
+async def test_scheduler_notices_each_large_backward_clock_step(caplog: pytest.LogCaptureFixture) -> None:
+    replica = Replica()
+    replica.keep()
+    for step_s, warnings in ((0, 0), (4, 0), (4, 0), (86_400, 1), (86_400, 2)):
+        replica.off_s -= step_s
+        await asyncio.sleep(POLL_EVERY_S + 6.5)
+        assert replica.take()
+        assert caplog.text.count("clock_set_back") == warnings
+
+
 async def test_scheduled_run_fired_early_by_fast_clock_is_not_repeated() -> None:
     replica, fired = Replica(), []
     replica.keep("every 10000", LAST)

@@ -92,6 +92,34 @@ async def test_connection_over_limit_is_rejected_without_affecting_others(tmp_pa
         assert (await RawClient.with_session(server, nonce=b"t" * 16)).session > 0
 
 
+async def test_each_burst_of_rejected_connections_is_logged_up_to_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(connections_module, "REJECTIONS_LOGGED_MAX", 2)
+    async with serving(tmp_path, limits={"connections_max": 1}) as server:
+        for count in (4, 2, 3):
+            caplog.clear()
+            admitted = await RawClient.observer(server)
+            for _ in range(count):
+                surplus = await RawClient.connect(server)
+                assert (await surplus.hello("session", session_options()))[2] == Code.LIMIT
+            assert caplog.text.count("client_rejected ") == 2
+            assert caplog.text.count("client_rejections_not_logged") == (count > 2)
+            await admitted.close()
+            await let_pass(connections_module.REJECTIONS_WINDOW_S + 1)
+
+
+async def test_each_overload_gets_busy_only_beyond_the_in_flight_limit(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"in_flight_max": 8}) as server:
+        client, acked = await RawClient.with_session(server), 0
+        for count in (8, 9) * 2:
+            writes = ([acked + 1 + number, acked, variable.Set(NAME, VALUE)] for number in range(count))
+            client.send_bytes(b"".join(map(encode_frame, writes)))
+            codes = [(await client.receive())[1] for _ in range(count)]
+            assert (codes.count(Code.OK), codes.count(Code.BUSY)) == (8, count - 8)
+            acked += 8
+
+
 async def test_connection_limit_error_names_connections_max_setting(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"connections_max": 1}) as server:
         first = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)

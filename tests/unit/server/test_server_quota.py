@@ -91,17 +91,29 @@ async def test_store_over_quota_rejects_writes_until_data_is_deleted(tmp_path: P
         assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
 
 
+async def test_store_rejects_writes_each_time_that_it_reaches_its_quota(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": 1_000_000}) as server:
+        caller = Caller(await RawClient.with_session(server))
+        for _ in range(2):
+            for percent in (99, 99, 100):
+                assert (await caller.call(variable.Set(NAME, b"v" * percent * 10_000)))[0] == Code.OK
+            assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
+            await caller.call(variable.Delete(NAME))
+            await until(lambda: server.status()["fullness"] == "has_room")
+
+
 async def test_full_disk_on_quorum_marks_store_full(server: ReplicaServer) -> None:
     caller = Caller(await RawClient.with_session(server))
     reserves = server._engine._recovered.reserves
-    await until(lambda: reserves.is_at_rest)  # a refill in progress would report free space
-    reserves.on_disk_full(OSError("no room"))
-    reserves._retry_at = float("inf")
-    await until(lambda: server.status()["fullness"] == "full")
-    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
-    reserves._retry_at = 0.0
-    await until(lambda: server.status()["fullness"] == "has_room")
-    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
+    for _ in range(2):
+        await until(lambda: reserves.is_at_rest)  # a refill in progress would report free space
+        reserves.on_disk_full(OSError("no room"))
+        reserves._retry_at = float("inf")
+        await until(lambda: server.status()["fullness"] == "full")
+        assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
+        reserves._retry_at = 0.0
+        await until(lambda: server.status()["fullness"] == "has_room")
+        assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from raftcoord.runtime import Runtime
 from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import Report
+from raftcoord.server.leader import corruption_check
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
@@ -39,6 +40,7 @@ from tests.support.server_harness import (
     NAME,
     VALUE,
     RawClient,
+    leader_and_followers,
     leader_of,
     serving,
     serving_three,
@@ -278,6 +280,47 @@ async def test_verify_stops_diverged_replica_until_replaced(
     assert (found["majority"], found["absent"], found["skipped"]) == (True, [name], [])
 
 
+async def test_periodic_hash_check_finds_divergence_in_a_leaders_second_term(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, verify_every_s=5) as servers:
+        first, (second, wrong) = await leader_and_followers(servers)
+        await write(first)
+        await until(lambda: wrong.metrics.comparisons["same"])
+        for leader, successor in ((first, second), (second, first)):
+            await until(lambda leader=leader: leader.frontend.is_serving)
+            assert await leader._engine.transfer_leadership(successor.config.name)
+        drift(wrong)
+        await until(lambda: wrong.fatal_error)
+        assert "diverged" in str(wrong.fatal_error)
+        assert (first.fatal_error, second.fatal_error) == (None, None)
+
+
+@pytest.mark.parametrize("has_diverged", [False, True])
+async def test_late_hash_is_compared_only_with_the_digest_of_its_own_check(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch, has_diverged: bool
+) -> None:
+    leader, (slow, _) = await leader_and_followers(servers)
+    assert len((await ask(leader, "verify"))[1]["same"]) == 3
+    await write(leader)
+    await until(lambda: slow._machine.counts()["variables"])
+    if has_diverged:
+        drift(slow)
+    hasher, resume = slow.frontend.state_hasher, asyncio.Event()
+    compute = hasher._hash
+
+    async def compute_late(check: HashCheckStarted) -> None:
+        await resume.wait()
+        await compute(check)
+
+    monkeypatch.setattr(hasher, "_hash", compute_late)
+    monkeypatch.setattr(corruption_check, "DIGEST_TIMEOUT_S", 3)
+    assert (await ask(leader, "verify"))[1]["skipped"] == [slow.config.name]
+    await let_pass(2)
+    assert slow.fatal_error is None
+    resume.set()
+    await let_pass(1)
+    assert (slow.fatal_error is not None) == has_diverged
+
+
 async def test_verify_without_hash_majority_stops_no_replica(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     await write(leader)
@@ -355,6 +398,7 @@ async def test_replica_writing_snapshot_skips_hash_check(servers: list[ReplicaSe
     assert (found["majority"], found["skipped"]) == (True, [busy.config.name])
     writing.close()
     assert not (await ask(leader, "verify"))[1]["skipped"]
+    assert busy.fatal_error is None
 
 
 def test_divergence_marker_is_written_on_full_disk(tmp_path: Path) -> None:

@@ -47,6 +47,18 @@ async def test_warning_shows_count_and_clears_but_metric_keeps_it(server):
     assert (counted(server), server.status()["warnings"]) == (2, [])
 
 
+async def test_warning_returns_with_a_later_error_but_not_with_a_broken_connection(server):
+    handle_errors(server)
+    for count in (1, 2):
+        asyncio.get_running_loop().call_soon(fail)
+        await let_pass(0.1)
+        [warning] = server.status()["warnings"]
+        assert f"1 second ago ({count} since" in warning
+        jumping_loop().stall(ERROR_WARNING_S)
+        server._errors.record({"message": "Fatal error", "exception": TimeoutError(), "transport": object()})
+        assert server.status()["warnings"] == []
+
+
 async def test_recurring_error_is_logged_once_a_minute_without_user_data(server, caplog):
     handle_errors(server)
     for _ in range(3):
