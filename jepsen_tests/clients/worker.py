@@ -58,12 +58,14 @@ class Worker:
         objects: Objects,
         recorder: Recorder,
         shared_dir: Path,
+        session_ttl_s: float,
     ) -> None:
         self.settings = settings
         self.client = client
         self.thread = thread
         self.objects = objects
         self.shared_dir = shared_dir
+        self.session_ttl_s = session_ttl_s
         self.rng = Random(f"{settings.seed} {number} {thread}")
         self.state: dict[Any, Any] = {}
         self.requests = 0

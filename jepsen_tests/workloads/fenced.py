@@ -20,7 +20,7 @@ from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import RaftcoordError
 
 _PAUSE_S: Final = sorted(SESSION_TTLS_S)[1] + 0.5
-_PAUSE_EVERY_S: Final = 4.0
+_PAUSE_EVERY_S: Final = 3  # counts only the seconds in which a lock was acquired
 
 
 class Fenced:
@@ -68,8 +68,14 @@ def _claim_pause(worker: Worker) -> bool:
         return False
     if worker.settings.is_live:  # it would look like an outage of the cluster
         return False
+    if worker.session_ttl_s > _PAUSE_S:  # the holder would keep its lock, so the pause would test nothing
+        return False
+    # A killed holder blocks its lock for a session TTL. If that time counted, the next holder would always
+    # pause, and be likely to get killed too, so that hardly any increment would succeed.
+    (worker.shared_dir / f"acquired{int(worker.elapsed_s)}").touch()
+    active_s = len(list(worker.shared_dir.glob("acquired*")))
     try:
-        (worker.shared_dir / f"pause{worker.elapsed_s // _PAUSE_EVERY_S:.0f}").touch(exist_ok=False)
+        (worker.shared_dir / f"pause{active_s // _PAUSE_EVERY_S}").touch(exist_ok=False)
     except FileExistsError:
         return False
     return True

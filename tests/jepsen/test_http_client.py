@@ -59,7 +59,9 @@ def record(tmp_path, monkeypatch):
         objects = http.HttpObjects(
             settings, [f"{host}:{port}" for host, port in runner.addresses], 1, Random(1)
         )
-        await Worker(settings, "0:http", 0, 0, objects, recorder, tmp_path).call("f", "x", 1, work(objects))
+        await Worker(settings, "0:http", 0, 0, objects, recorder, tmp_path, 6).call(
+            "f", "x", 1, work(objects)
+        )
         await objects.close()
         await runner.cleanup()
         recorder.close()
