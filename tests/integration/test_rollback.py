@@ -8,6 +8,8 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -22,6 +24,7 @@ from raftcoord.cli.commands.backup import _prune_backups
 from raftcoord.server.leader import auto_backup
 from raftcoord.server.leader.auto_backup import AutoBackup
 from raftcoord.server.ops.prometheus import make_registry
+from tests.support.loopback import free_addresses
 from tests.support.server_harness import free_address, serving
 from tests.support.waiting import eventually
 
@@ -249,3 +252,23 @@ def test_leader_waits_for_a_backup_that_is_dated_slightly_in_the_future(
     monkeypatch.setattr(AutoBackup, "start", lambda self: None)
     asyncio.run(run())
     assert len(list(tmp_path.glob("*.backup"))) == 1
+
+
+def test_salvage_commands_of_the_manual_back_up_the_other_history(
+    files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    page = (Path(__file__).parents[2] / "docs/operations/disaster-recovery.md").read_text("utf-8")
+    (block,) = re.findall(r"```sh\n(raftcoord recover [^`]+)```", page)
+    for port, address in zip((7500, 7501), free_addresses(2), strict=True):
+        block = block.replace(f"127.0.0.1:{port}", address)
+    recover, serve, *others = (shlex.split(line.removesuffix("&"))[1:] for line in block.splitlines())
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(files / "original", "OTHER_HISTORY")
+    assert run_command(recover) == 0
+    with subprocess.Popen([sys.executable, "-m", "raftcoord.cli", *serve]) as replica:
+        try:
+            assert [run_command(each) for each in others] == [0, 0]
+        finally:
+            replica.kill()
+    assert "objects: 51 variables" in capsys.readouterr().out
+    assert (tmp_path / "salvage.backup").exists()

@@ -41,6 +41,16 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "helm ": "`test_pods.py` runs it, in `make package`",
     "old=$(kubectl ": "`test_pods.py` runs it, in `make package`",
     **dict.fromkeys(("echo ", "grep -qs ", "new=", "old=$(sed "), "it is part of the Docker setup"),
+    **dict.fromkeys(
+        (
+            "mv /var/lib/raftcoord/forked-",
+            "raftcoord recover --data-dir OTHER_HISTORY ",
+            "raftcoord serve --name r1 --data-dir salvage ",
+            "raftcoord status --address 127.0.0.1:7500 ",
+            "raftcoord backup --address 127.0.0.1:7500 ",
+        ),
+        "it needs a forked history; `test_rollback.py` covers it",
+    ),
     "raftcoord ls": "its output depends on the earlier pages; the CLI tests cover it",
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
