@@ -132,6 +132,11 @@ class DaskObjects(SyncObjects):
     # The other kinds return too little information for the checkers.
     KINDS: Final = frozenset({"Lock", "Queue", "Semaphore", "Variable"})
 
+    def __init__(self, client: raftcoord.Client, address: str) -> None:
+        super().__init__(client)
+        # `client.address` grows with each new member, and other addresses would select another shared client.
+        self._address = address
+
     async def make_handle(
         self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
     ) -> Any:
@@ -140,7 +145,7 @@ class DaskObjects(SyncObjects):
         found = getattr(raftcoord.dask, kind) if kind in self.KINDS and not options else None
         if found is None or not all(hasattr(found, method) for method in needs):
             return await super().make_handle(kind, *arguments, needs=needs, **options)
-        return await self.invoke(found, *arguments, address=self._client.address)
+        return await self.invoke(found, *arguments, address=self._address)
 
 
 class ClientSession(NamedTuple):
@@ -166,7 +171,7 @@ async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s
         )
         await client.connect(CONNECT_WAIT_S)
         return ClientSession(lambda: AioObjects(client), client.close)
-    make = DaskObjects if flavour == "dask" else SyncObjects
+    make = functools.partial(DaskObjects, address=address) if flavour == "dask" else SyncObjects
     if flavour == "dask":
         sync_client = _shared_dask_client(address, ttl_s, timeout_s)
     else:
