@@ -44,7 +44,8 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-POLL_EVERY_S: Final = 10.0  # the wall clock may be adjusted during a long wait
+POLL_EVERY_S: Final = 1.0  # the agreed clock may step during a long wait, and runs are then up to this late
+_IDLE_POLL_EVERY_S: Final = 10.0  # without a planned run, a poll only renews `_offset_s`
 _STEP_S: Final = 0.005
 _TURN_BYTES_MAX: Final = 256 * 1024  # total size of the items in one operation
 _RETRY_MS: Final = 1000  # after a refused run
@@ -232,8 +233,10 @@ class Scheduler:
         """Set the timer for the next unplanned or due schedule."""
         self._stop_timer()
         next_ms = 0 if self._unplanned else self._upcoming.next_ms()
-        delay_s = POLL_EVERY_S if next_ms is None else (next_ms - self._wall_clock_ms()) / 1000
-        delay_s = min(max(delay_s, 0.001), POLL_EVERY_S)
+        if next_ms is None:
+            delay_s = _IDLE_POLL_EVERY_S
+        else:
+            delay_s = min(max((next_ms - self._wall_clock_ms()) / 1000, 0.001), POLL_EVERY_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:

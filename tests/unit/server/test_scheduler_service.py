@@ -119,6 +119,18 @@ async def test_scheduler_enqueues_last_or_no_missed_run_after_outage(
     assert replica.take() == expected
 
 
+async def test_scheduler_enqueues_run_within_a_second_of_each_forward_clock_step() -> None:
+    """The agreed clock also steps when a returning replica outvotes the leader's slow clock."""
+    replica = Replica()
+    replica.keep("every 500000")
+    for due_s in (500, 1000):
+        await asyncio.sleep(2.5)
+        assert replica.take() == []
+        replica.off_s = due_s
+        await asyncio.sleep(1.1)
+        assert replica.take() == [due_s]
+
+
 async def test_scheduler_resumes_soon_after_clock_is_set_back_one_day() -> None:
     replica = Replica()
     replica.off_s = 86_400.0
@@ -155,13 +167,13 @@ async def test_scheduler_notices_each_large_backward_clock_step(caplog: pytest.L
 async def test_scheduled_run_fired_early_by_fast_clock_is_not_repeated() -> None:
     replica, fired = Replica(), []
     replica.keep("every 10000", LAST)
-    await asyncio.sleep(5)
-    for step in range(40):
-        replica.off_s = 200.0 if step == 10 else 0.0
-        await asyncio.sleep(10)
+    await asyncio.sleep(0.5)
+    for second in range(400):
+        replica.off_s = 200.0 if 105 <= second < 115 else 0.0
+        await asyncio.sleep(1)
         fired += replica.take()
-    assert fired[10] == 310
-    assert sorted(fired) == [*range(10, 101, 10), *range(120, 401, 10)]
+    assert fired[10:12] == [300, 310]
+    assert sorted(fired) == list(range(10, 401, 10))
 
 
 @pytest.mark.parametrize("ahead_s", [8, 30, 600, 86_400])
@@ -203,7 +215,7 @@ async def test_schedule_inactive_during_clock_correction_resumes() -> None:
     await asyncio.sleep(1.5)
     replica.apply(ExpireSessions([replica.session]))
     replica.off_s = 0
-    await asyncio.sleep(2 * POLL_EVERY_S)
+    await asyncio.sleep(20)
     replica.session, replica.sequence = replica.apply(OpenSession(b"m" * 16, 10_000, "c"))[1], 0
     replica.send(run)
     await asyncio.sleep(2)
