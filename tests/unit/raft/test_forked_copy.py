@@ -240,18 +240,23 @@ def test_replica_that_is_elected_while_its_copy_fails_gives_up_the_copy(cluster:
     assert (cluster["C"].engine.status().forked_copy_error, recoverable(cluster["C"].disk)) == ("", original)
 
 
-def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_log() -> None:
+@pytest.mark.parametrize("elected", ["before the compaction", "after the compaction"])
+def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_log(elected: str) -> None:
     """The leader has compacted the start of the fork, as after a backup, but still has C's last indexes."""
     with world(trailing_log_bytes=3000) as cluster:
         cluster.elect("A")
-        original = fork_while_down(cluster, lost=30, new=40, compacted="AB")
-        cluster.crash("A")
-        cluster.restart("A", "B")
-        cluster.elect("B", "AB")  # probes from the end of its log
-        assert cluster["B"].journal.first_index > 10
-        reconnect(cluster)
-        assert copies(cluster["C"].disk) == [original]
-        assert_caught_up(cluster)
+        originals = []
+        for _ in range(2):
+            forked_at = cluster["A"].journal.last_index
+            originals.append(fork_while_down(cluster, lost=30, new=40, compacted="AB"))
+            if elected == "after the compaction":
+                cluster.crash("A")
+                cluster.restart("A", "B")
+                cluster.elect("B", "AB")
+            assert cluster[cluster.leaders()[0]].journal.first_index > forked_at + 5
+            reconnect(cluster)
+            assert copies(cluster["C"].disk) == originals
+            assert_caught_up(cluster)
 
 
 def test_restarted_leader_with_the_longest_uncommitted_tail_needs_no_copy(cluster: World) -> None:
