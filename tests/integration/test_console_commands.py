@@ -53,6 +53,9 @@ def test_cli_huge_duration_is_a_usage_error(cli: Run, monkeypatch: pytest.Monkey
         refused = cli(*command.split(), "1e308")
         assert refused.code == 2
         assert re.search(r"must be at most \d+ s, not 1e\+308", refused.err)
+        overflowing = cli(*command.split(), "1e308h")
+        assert overflowing.code == 2
+        assert "'1e308h' is too long; use a duration of up to 10 years" in overflowing.err
 
 
 def test_cli_top_exits_3_if_no_replica_is_reachable(raftcoord: Run, refused_address: str) -> None:
