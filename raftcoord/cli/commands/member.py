@@ -33,7 +33,10 @@ def member() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the members as JSON.")
 @operator_options
 def list_(as_json: bool) -> None:
-    """List the members, including replicas that have yet to join."""
+    """List the members, including replicas that have yet to join.
+
+    Exits with 3 if no leader returns the list, also if the token is rejected.
+    """
     members = make_admin().members()
     if as_json:
         echo(json_text(members))
