@@ -1,4 +1,4 @@
-"""A sample of marked tests omits no other test, repeats for a seed, and reaches every test over time."""
+"""A sample has the requested shares, repeats for a seed, and reaches every test over time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,20 @@ MARKED = {f"sampled_{number}" for number in range(100)}
 OTHERS = {f"other_{number}" for number in range(100)}
 
 
-def sample(seed: int, mark: str | None = "sampled") -> set[str]:
+def sample(seed: int, mark: str | None = "sampled", unmarked: float = 1.0, keep: str = "none") -> set[str]:
     items = [
         SimpleNamespace(
             name=name, nodeid=name, get_closest_marker={name.partition("_")[0]: pytest.mark.sampled}.get
         )
         for name in MARKED | OTHERS
     ]
-    option = SimpleNamespace(sample_share=0.25, sample_seed=str(seed), sample_mark=mark)
+    option = SimpleNamespace(
+        sample_share=0.25,
+        sample_seed=str(seed),
+        sample_mark=mark,
+        sample_unmarked_share=unmarked,
+        sample_keep=[keep],
+    )
     sampling.pytest_collection_modifyitems(SimpleNamespace(option=option), items)
     return {item.name for item in items}
 
@@ -28,6 +34,12 @@ def test_sample_of_a_mark_keeps_all_other_tests() -> None:
     assert sample(1) >= OTHERS
     assert 10 < len(sample(1) & MARKED) < 40
     assert 10 < len(sample(1, mark=None) & OTHERS) < 40
+
+
+def test_unmarked_tests_have_their_own_share_and_kept_paths_stay_whole() -> None:
+    assert 45 < len(sample(1, unmarked=0.6) & OTHERS) < 75
+    assert sample(1, unmarked=0.6) & MARKED == sample(1) & MARKED
+    assert sample(1, unmarked=0, keep="other_9") & OTHERS == {"other_9", *(f"other_9{n}" for n in range(10))}
 
 
 def test_each_seed_repeats_its_sample_and_together_they_cover_every_test() -> None:
