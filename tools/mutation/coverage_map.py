@@ -33,6 +33,7 @@ JUDGE_CPU_S_MAX: Final = 2.0  # per check, while recording; slower checks are dr
 FILE_CPU_S_MAX: Final = 10.0  # per test file; after that, each test function runs only its first case
 MODEL_CPU_S_MAX: Final = 30.0  # per seed or model test, in place of both limits above
 PROCESSES_S_MAX: Final = 20.0  # wall-clock limit for a check that starts processes
+_REPEAT_S: Final = 10.0  # between attempts to abort a check
 
 
 class Failure(Exception):
@@ -243,19 +244,24 @@ def _end(number: int, frame: object) -> None:
 
 @contextlib.contextmanager
 def _cpu_limit(limit_s: float) -> Iterator[None]:
-    signal.signal(signal.SIGPROF, _end)
-    # repeats, in case a loop swallows the exception
-    signal.setitimer(signal.ITIMER_PROF, limit_s, 10)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_PROF, 0)
+    def end(number: int, frame: object) -> None:
+        # An event loop may swallow the exception and then idle, so repeat it in real time.
+        repeats.enter_context(_time_limit(_REPEAT_S))
+        raise RecordingTimeout
+
+    with contextlib.ExitStack() as repeats:
+        signal.signal(signal.SIGPROF, end)
+        signal.setitimer(signal.ITIMER_PROF, limit_s)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_PROF, 0)
 
 
 @contextlib.contextmanager
 def _time_limit(limit_s: float) -> Iterator[None]:
     signal.signal(signal.SIGALRM, _end)
-    signal.setitimer(signal.ITIMER_REAL, limit_s, 10)
+    signal.setitimer(signal.ITIMER_REAL, limit_s, _REPEAT_S)
     try:
         yield
     finally:
