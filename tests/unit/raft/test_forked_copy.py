@@ -96,7 +96,11 @@ def test_snapshot_that_replaces_only_an_uncommitted_tail_needs_no_copy(cluster: 
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_copy_links_only_immutable_files(cluster: World, has_links: bool) -> None:
+def test_copy_links_only_immutable_files(
+    cluster: World, has_links: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.storage.forked_copy._PIECE_BYTES", 1000)  # real files have many pieces
+
     def refuse_links(kind: str, path: str) -> None:
         if kind == "link" and not has_links:
             raise OSError(errno.EPERM, "no hard links")
