@@ -8,7 +8,9 @@ and is therefore imported by every pytest run.
 
 import atexit
 import importlib
+import os
 import sys
+import warnings
 from typing import TYPE_CHECKING, Any
 
 from raftcoord.protocol.errors import (
@@ -217,16 +219,41 @@ _HOMES = {
 }
 # The generated lines end here.
 
+_importing: dict[object, tuple[int, str]] = {}  # the process id and public name of each import in progress
+
+
+def _import_lazily(name: str, module: str) -> Any:
+    """Import the module of a public name. Warn first if a fork has interrupted such an import.
+
+    The importing thread does not exist in the child, and Python never releases its module locks. Delaying the
+    fork is no cure: modules that load meanwhile register fork handlers, and only their second half would run.
+    """
+    pid, key = os.getpid(), object()
+    for other_pid, other_name in _importing.copy().values():
+        if other_pid != pid:
+            warnings.warn(
+                f"this process was forked while another thread was importing raftcoord.{other_name}, so it "
+                f"may now deadlock. Run `from raftcoord import {other_name}` before you start threads, or "
+                'use the "spawn" start method',
+                RuntimeWarning,
+                stacklevel=3,
+            )
+    try:
+        _importing[key] = pid, name
+        return importlib.import_module(module)
+    finally:
+        _importing.pop(key, None)
+
 
 if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
 
     def __getattr__(name: str) -> Any:
         """Import a public name on first access, and cache it."""
         if name == "aio":
-            return importlib.import_module("raftcoord.aio")
+            return _import_lazily(name, "raftcoord.aio")
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(importlib.import_module(_HOMES[name]), name)
+        value = getattr(_import_lazily(name, _HOMES[name]), name)
         globals()[name] = value
         return value
 

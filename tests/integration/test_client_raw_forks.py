@@ -29,7 +29,8 @@ HEAD = """
     """
 PARENT = """
     client = raftcoord.Client(os.environ["ADDRESS"], session_ttl="10m")
-    lock, count, pipeline = raftcoord.Lock("parent"), raftcoord.Variable("count"), client.pipeline()
+    lock = raftcoord.Lock(f"parent {os.getpid()}")  # a killed script keeps it, which must block no other test
+    count, pipeline = raftcoord.Variable("count"), client.pipeline()
     count.set(0)
     lock.acquire()
     session = client.session_id
@@ -96,6 +97,8 @@ def test_forked_child_exit_leaves_local_cluster_running() -> None:
 
 def test_call_raises_outcome_unknown_in_child_forked_by_signal_handler(cluster: LocalCluster) -> None:
     source = """
+        from raftcoord import Queue, aio  # a fork during the loop thread's import could deadlock the child
+
         def fork(*_):
             if child := os.fork():
                 os.waitpid(child, 0)
@@ -104,11 +107,11 @@ def test_call_raises_outcome_unknown_in_child_forked_by_signal_handler(cluster: 
         async def wait():
             await __import__("asyncio").sleep(0.1)
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
-            return await raftcoord.aio.Queue("forked", client=client.aio).get()
+            return await aio.Queue("forked", client=client.aio).get()
         try:
             print(client.run(wait()))
         except raftcoord.OutcomeUnknown as error:
-            raftcoord.Queue("forked").put(str(error))
+            Queue("forked").put(str(error))
         """
     out = run_script(HEAD, PARENT, source, ADDRESS=cluster.address)
     assert out == "the process forked during the call, which continues in the parent\n"
@@ -127,3 +130,42 @@ def test_atfork_handler_registered_before_import_can_use_client(cluster: LocalCl
         print(raftcoord.Lock("child").locked())
         """
     assert run_script(early, HEAD, PARENT, source, ADDRESS=cluster.address) == "True True\nFalse\n"
+
+
+@pytest.mark.parametrize("name", ["Queue", "aio"])
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+def test_child_warns_only_if_forked_during_lazy_import(fork: str, name: str) -> None:
+    source = f"""
+        def pause(event, arguments):
+            if event == "import" and arguments[0] == "raftcoord.objects.queue.client.handle":
+                is_importing.set()
+                may_continue.wait()
+
+        def use_in_child():
+            time.sleep(0.2)  # the thread gives up the GIL
+            if (child := {fork}()) == 0:
+                signal.alarm(10)
+                try:
+                    print(raftcoord.Claim.__name__)
+                except RuntimeWarning as warning:
+                    print(warning)
+                os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+
+        warnings.simplefilter("error", RuntimeWarning)
+        is_importing, may_continue = threading.Event(), threading.Event()
+        thread = threading.Thread(target=lambda: raftcoord.{name}, daemon=True)
+        sys.addaudithook(pause)
+        thread.start()
+        is_importing.wait()
+        use_in_child(), use_in_child()
+        print(raftcoord.ClientState.__name__)  # the parent may import concurrently
+        may_continue.set()
+        thread.join()
+        use_in_child()
+        """
+    first, second, parent, later = run_script(HEAD, source).splitlines()
+    assert first == second
+    assert f"forked while another thread was importing raftcoord.{name}, " in first
+    assert f"`from raftcoord import {name}`" in first
+    assert (parent, later) == ("ClientState", "Claim")
