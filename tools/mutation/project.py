@@ -86,7 +86,7 @@ RAFTCOORD: Final = Project(
     root=Path(__file__).resolve().parents[2],
     package="raftcoord",
     places={
-        "raftcoord/__init__.py": _integration("client_at_shutdown"),
+        "raftcoord/__init__.py": _integration("client_at_shutdown", "client_raw_forks"),
         "raftcoord/admin": _integration("access", "backup", "two_clusters"),
         "raftcoord/aio.py": (),
         "raftcoord/backup": _integration("backup", "periodic_backups"),
