@@ -263,6 +263,44 @@ def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_l
             assert_caught_up(cluster)
 
 
+@pytest.mark.parametrize("lost", [30, 45], ids=["shorter log", "longer log"])
+def test_probe_before_a_snapshot_does_not_splice_histories_with_the_same_term(lost: int) -> None:
+    with world(trailing_log_bytes=3000) as cluster:
+        cluster.elect("A")
+        original = fork_while_down(cluster, lost=lost, new=40, elections="B", compacted="AB")
+        assert cluster["A"].term == cluster["C"].term
+        reconnect(cluster)
+        assert "has forked" in str(*cluster["C"].user.failures)
+        assert (cluster["A"].match_index("C"), recoverable(cluster["C"].disk)) == (0, original)
+
+
+def test_follower_whose_log_ends_at_the_leaders_first_entry_is_not_spliced() -> None:
+    with world(trailing_log_bytes=3000) as cluster:
+        cluster.elect("A")
+        fork_while_down(cluster, lost=10, new=40, elections="B", compacted="AB")
+        assert cluster["A"].log[0][1:] == cluster["C"].log[-1][1:]
+        reconnect(cluster)
+        assert_caught_up(cluster)
+
+
+@pytest.mark.parametrize("behind", [0, 5, 100])
+def test_follower_whose_acknowledgments_were_all_lost_catches_up(behind: int) -> None:
+    """The nearest healthy history: C has entries of the leader's term, unknown to the leader."""
+    with world(trailing_log_bytes=3000) as cluster:
+        for leader in "AB":
+            cluster.elect(leader)
+            commit(cluster, leader, b"unacknowledged", 40)
+            cluster.isolate("C")
+            replication = cluster[leader].engine._replication
+            replication._progress["C"] = replication._initial_progress()
+            replication._progress["C"].next_index = 2
+            commit(cluster, leader, b"missed", behind)
+            cluster[leader].snapshot()
+            reconnect(cluster)
+            assert_caught_up(cluster)
+        assert copies(cluster["C"].disk) == []
+
+
 def test_restarted_leader_with_the_longest_uncommitted_tail_needs_no_copy(cluster: World) -> None:
     for deposed, successor in ("AB", "BA"):
         commit(cluster, deposed, b"committed", LONG)
