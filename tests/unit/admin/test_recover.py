@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import fcntl
 import os
@@ -13,7 +14,7 @@ import msgspec
 import pytest
 
 from raftcoord.backup.backup_file import BackupError
-from raftcoord.backup.recover import compare_data_directories, recover
+from raftcoord.backup.recover import compare_data_directories, compare_replicas, recover
 from raftcoord.cli.app import run as run_command
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Member, Membership
@@ -94,6 +95,15 @@ def test_recover_warns_of_possible_data_loss_without_quorum_of_directories(tmp_p
     with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:  # r3 has lost only its identity
         assert comparison.most_up_to_date.path == paths["r3"]
         assert not comparison.has_all_acknowledged_writes
+
+
+def test_recover_counts_a_member_once_although_it_has_had_two_identities(tmp_path: Path) -> None:
+    paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1, 1], "r3": [1]})
+    with compare_data_directories([paths["r1"]]) as comparison:
+        damaged = dataclasses.replace(
+            comparison.most_up_to_date, defects=("corrupt",), peers_met=frozenset({"r3~d31dd92d"})
+        )
+        assert "1 of 3 members were compared" in compare_replicas((damaged,)).verdict
 
 
 def test_recover_does_not_count_corrupt_directory_toward_quorum(tmp_path: Path) -> None:
