@@ -233,8 +233,8 @@ def _import_lazily(name: str, module: str) -> Any:
         if other_pid != pid:
             warnings.warn(
                 f"this process was forked while another thread was importing raftcoord.{other_name}, so it "
-                f"may now deadlock. Run `from raftcoord import {other_name}` before you start threads, or "
-                'use the "spawn" start method',
+                "may now deadlock. Before you start threads, run `from raftcoord import Client` and import "
+                'every other name that you use. Or use the "spawn" start method',
                 RuntimeWarning,
                 stacklevel=3,
             )

@@ -97,7 +97,7 @@ def test_forked_child_exit_leaves_local_cluster_running() -> None:
 
 def test_call_raises_outcome_unknown_in_child_forked_by_signal_handler(cluster: LocalCluster) -> None:
     source = """
-        from raftcoord import Queue, aio  # a fork during the loop thread's import could deadlock the child
+        from raftcoord import Queue, aio  # a fork during the loop thread's import could deadlock
 
         def fork(*_):
             if child := os.fork():
@@ -167,5 +167,5 @@ def test_child_warns_only_if_forked_during_lazy_import(fork: str, name: str) -> 
     first, second, parent, later = run_script(HEAD, source).splitlines()
     assert first == second
     assert f"forked while another thread was importing raftcoord.{name}, " in first
-    assert f"`from raftcoord import {name}`" in first
+    assert "`from raftcoord import Client`" in first
     assert (parent, later) == ("ClientState", "Claim")
