@@ -263,24 +263,30 @@ def test_fork_is_found_although_the_leader_has_a_snapshot_beyond_the_followers_l
             assert_caught_up(cluster)
 
 
-@pytest.mark.parametrize("lost", [30, 45], ids=["shorter log", "longer log"])
-def test_probe_before_a_snapshot_does_not_splice_histories_with_the_same_term(lost: int) -> None:
+@pytest.mark.parametrize("is_probe_lost", [False, True])
+@pytest.mark.parametrize("lost", [9, 10, 11, 30, 37, 38, 39, 40, 45])
+def test_probe_before_a_snapshot_does_not_splice_histories_with_the_same_term(
+    lost: int, is_probe_lost: bool
+) -> None:
+    """C's log ends around the leader's first entry (10 lost writes) or its last entry (39)."""
     with world(trailing_log_bytes=3000) as cluster:
         cluster.elect("A")
         original = fork_while_down(cluster, lost=lost, new=40, elections="B", compacted="AB")
-        assert cluster["A"].term == cluster["C"].term
+        (_, first, term), (_, last, _) = cluster["A"].log[0], cluster["A"].log[-1]
+        assert (cluster["C"].log[-1][1:], last) == ((first + lost - 10, term), first + 29)
+        if is_probe_lost:
+            replication = cluster["A"].engine._replication
+            replication.connected.add("C")
+            replication.request_heartbeat()
+            replication.send()
+            replication.peer_down("C")
+            cluster.settle(0.5)
         reconnect(cluster)
-        assert "has forked" in str(*cluster["C"].user.failures)
-        assert (cluster["A"].match_index("C"), recoverable(cluster["C"].disk)) == (0, original)
-
-
-def test_follower_whose_log_ends_at_the_leaders_first_entry_is_not_spliced() -> None:
-    with world(trailing_log_bytes=3000) as cluster:
-        cluster.elect("A")
-        fork_while_down(cluster, lost=10, new=40, elections="B", compacted="AB")
-        assert cluster["A"].log[0][1:] == cluster["C"].log[-1][1:]
-        reconnect(cluster)
-        assert_caught_up(cluster)
+        if lost <= 10:  # no entry is left to compare
+            assert_caught_up(cluster)
+        else:
+            assert "has forked" in str(*cluster["C"].user.failures)
+            assert (cluster["A"].match_index("C"), recoverable(cluster["C"].disk)) == (0, original)
 
 
 @pytest.mark.parametrize("behind", [0, 5, 100])
