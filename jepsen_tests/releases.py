@@ -28,6 +28,7 @@ PUBLISHED: Final = {  # oldest first
     "0.9.0": "9c14a38fcd8ee70c79890abeddd922e906c8f9f0",
     "0.9.1": "41d528488ca699e1910229ba087af27870266ff9",
     "0.10.0": "76b5da3b898a4c007a33bead867828d003bbe621",
+    "0.11.0": "64d4b3737b06be5947d6eab113b2e378ba0b0d8e",
 }
 # The releases to upgrade from. This tree's own version is published too, until the version is raised.
 EARLIER: Final = tuple(release for release in PUBLISHED if release != __version__)
