@@ -18,7 +18,8 @@ from jepsen_tests.nemesis.operator import TIMEOUT_S
 from raftcoord import Admin, aio
 from raftcoord.protocol.errors import RaftcoordError, RequestImpossible
 
-_TTL_S: Final = 600  # long enough that these sessions never expire
+_HOLDER_TTL_S: Final = 600  # only the revocation can end this session
+_OTHER_TTL_S: Final = 6  # `close` gives up during an outage, and the run waits for every session to end
 _CALL_S: Final = 2.0
 _EVERYTHING: Final = ("*",)
 
@@ -79,8 +80,8 @@ def _revoke_lock_holder(revoke: Callable[[Admin, str], Any], *, kills: bool = Fa
         cluster, name = context.cluster, f"holder-{context.rng.getrandbits(32):x}"
         token = await _issue_token(cluster, name)
         holder, other = (
-            aio.Client(cluster.address, token=one, session_ttl=_TTL_S, set_as_default=False)
-            for one in (token, None)
+            aio.Client(cluster.address, token=one, session_ttl=ttl_s, set_as_default=False)
+            for one, ttl_s in ((token, _HOLDER_TTL_S), (None, _OTHER_TTL_S))
         )
         leader = await cluster.leader() if kills else None
         try:
