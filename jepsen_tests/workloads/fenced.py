@@ -2,6 +2,9 @@
 
 Some holders pause in between, until their session has expired. If such a write took effect, two increments
 would write the same number.
+
+Each round uses new locks and variables. A killed holder keeps its lock for a session TTL, which starts again
+at every leader change, so frequent failovers could otherwise block the workload for most of a run.
 """
 
 from __future__ import annotations
@@ -15,12 +18,13 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.settings import SESSION_TTLS_S
-from jepsen_tests.workloads.holding import WAIT_S, hold
+from jepsen_tests.workloads.holding import WAIT_S, acquire, hold, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import RaftcoordError
 
 _PAUSE_S: Final = sorted(SESSION_TTLS_S)[1] + 0.5
-_PAUSE_EVERY_S: Final = 3  # counts only the seconds in which a lock was acquired
+_PAUSE_AFTER_S: Final = 1.5  # into a round; a pause blocks the lock, so other increments come first
+_ROUND_S: Final = _PAUSE_AFTER_S + _PAUSE_S + 1  # the paused holder's successors must still use its lock
 
 
 class Fenced:
@@ -29,12 +33,18 @@ class Fenced:
     description = "read-modify-write under fenced locks, by clients that pause"
 
     async def step(self, worker: Worker) -> None:
-        key = f"fenced{worker.thread}"
-        await worker.call("increment", key, None, _increment(worker, key), requests=4)
+        round_number = 0 if worker.settings.is_live else int(worker.elapsed_s / _ROUND_S)
+        key = f"fenced{worker.thread}.{round_number}"
+        await worker.call("increment", key, None, _increment(worker, key, round_number), requests=4)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+        """Read every total. Also acquire every lock, because a new round would hide a stuck one."""
         for key in sorted(keys.get("increment", set())):
             await worker.call("read_total", key, None, _read(worker, key))
+            lock = await worker.objects.make_handle("Lock", key, fenced=True)
+            granted = await acquire(worker, lock, "acquire_fenced", key, lock.acquire, waits=False)
+            if granted.is_ok:
+                await release(worker, lock, "release_fenced", key, granted)
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         for key, key_calls in group_by_key(calls, {"increment", "read_total"}).items():
@@ -46,7 +56,7 @@ async def _read(worker: Worker, key: str) -> Any:
     return await worker.objects.invoke(variable.get, default=0)
 
 
-async def _increment(worker: Worker, key: str) -> int:
+async def _increment(worker: Worker, key: str, round_number: int) -> int:
     objects = worker.objects
     lock = await objects.make_handle("Lock", key, fenced=True)
     variable = await objects.make_handle("Variable", key, type=int)
@@ -54,7 +64,7 @@ async def _increment(worker: Worker, key: str) -> int:
         raise Refused("the wait timed out")
     try:
         number: int = await _read(worker, key) + 1
-        await (_pause(worker) if _claim_pause(worker) else hold(worker))
+        await (_pause(worker) if _claim_pause(worker, round_number) else hold(worker))
         await objects.invoke(variable.set, number)
         return number
     finally:
@@ -62,20 +72,18 @@ async def _increment(worker: Worker, key: str) -> int:
             await objects.invoke(lock.release)
 
 
-def _claim_pause(worker: Worker) -> bool:
-    """Return True for one holder per interval, so that the other clients keep running."""
+def _claim_pause(worker: Worker, round_number: int) -> bool:
+    """Return True for one holder per round, so that the other clients keep running."""
     if worker.settings.workload != "fenced":  # in `mixed`, it would starve the other workloads
         return False
     if worker.settings.is_live:  # it would look like an outage of the cluster
         return False
     if worker.session_ttl_s > _PAUSE_S:  # the holder would keep its lock, so the pause would test nothing
         return False
-    # A killed holder blocks its lock for a session TTL. If that time counted, the next holder would always
-    # pause, and be likely to get killed too, so that hardly any increment would succeed.
-    (worker.shared_dir / f"acquired{int(worker.elapsed_s)}").touch()
-    active_s = len(list(worker.shared_dir.glob("acquired*")))
+    if not _PAUSE_AFTER_S <= worker.elapsed_s - round_number * _ROUND_S <= _ROUND_S - _PAUSE_S:
+        return False
     try:
-        (worker.shared_dir / f"pause{active_s // _PAUSE_EVERY_S}").touch(exist_ok=False)
+        (worker.shared_dir / f"pause{round_number}").touch(exist_ok=False)
     except FileExistsError:
         return False
     return True
