@@ -4,6 +4,7 @@ import os
 import pickle
 import subprocess
 import sys
+from copy import copy as shallow_copy
 
 import pytest
 
@@ -42,6 +43,13 @@ def test_result_of_acquire_arrives_as_a_bool(client):
     assert results[1] is False
 
 
+def test_copy_of_the_result_of_acquire_releases_the_lock(client):
+    lock = raftcoord.Lock("copied")
+    with shallow_copy(lock.acquire()):
+        assert lock.locked()
+    assert not lock.locked()
+
+
 DECORATED = """
 import sys, cloudpickle, raftcoord.aio
 with raftcoord.Client(sys.argv[1]):
@@ -56,11 +64,12 @@ print(task(), pickle.loads(cloudpickle.dumps(task))())
 
 
 @pytest.mark.skipif(not releases.is_in_git_history("0.11.0"), reason="needs the Git history")
-def test_decorated_task_of_an_earlier_release_runs_and_travels_on(cluster, tmp_path):
-    environment = {**os.environ, "PYTHONPATH": str(releases.unpack("0.11.0", tmp_path))}
-    command = [sys.executable, "-c", DECORATED, cluster.address]
-    task = subprocess.check_output(command, cwd=tmp_path, env=environment)
-    assert subprocess.check_output([sys.executable, "-c", LOAD_TWICE], input=task) == b"True True\n"
+@pytest.mark.parametrize("is_sender_older", [True, False])
+def test_decorated_task_runs_in_another_release_and_travels_on(cluster, tmp_path, is_sender_older):
+    older = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(releases.unpack("0.11.0", tmp_path))}}
+    sender, worker = (older, {}) if is_sender_older else ({}, older)
+    task = subprocess.check_output([sys.executable, "-c", DECORATED, cluster.address], **sender)
+    assert subprocess.check_output([sys.executable, "-c", LOAD_TWICE], input=task, **worker) == b"True True\n"
 
 
 WORKER_TTLS = """
