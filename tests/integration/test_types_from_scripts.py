@@ -45,7 +45,19 @@ SCRIPT = """
 
     Plain, Inner, Item, Noted, Renamed, Aliased = map(new, "Plain Inner Item Noted Renamed Aliased".split())
     Outer, Local = new("Outer", Inner | None), new("Local", module="json")
+    Inherited, Bound = new("Inherited"), new("Bound")
+    B = typing.TypeVar("B", bound=Bound)
+
+    @dataclasses.dataclass
+    class Subpage(Page[Inherited]):
+        pass
+
+    @dataclasses.dataclass
+    class Bounded(typing.Generic[B]):
+        item: B
+
     cases = [
+        (Subpage, Subpage([Inherited(1)])), (Bounded, Bounded(Bound(1))),
         (Plain, Plain(1)), (Level, Level.LOW), (Point, Point(1)), (Row, {"x": 1}), (Local, Local(1)),
         (Outer, Outer(Inner(1))), (Page[Item], Page([Item(1)])),
         (typing.Annotated[Noted, ["unhashable"]], Noted(1)),
