@@ -1,8 +1,8 @@
-"""The latency of a settings read with and without `max_age`, on three replicas.
+"""The rate of settings reads with and without `max_age`, on three replicas.
 
 Invariants:
-  1. Each round measures both kinds of read in turn, through the same blocking client and typed variable.
-  2. A latency is the window's mean, so that it includes the reads that refresh the cache.
+  1. Each round measures every kind of read in turn, through the same blocking client and typed variable.
+  2. A rate includes the reads that refresh the cache.
 """
 
 from __future__ import annotations
@@ -27,32 +27,38 @@ class _Settings:
     is_paused: bool
 
 
-def _mean_us(variable: Variable[_Settings], max_age_s: float | None, seconds: float) -> float:
+def _per_second(read: Callable[[], object], seconds: float) -> float:
     started_at, reads = time.perf_counter(), 0
     while (elapsed_s := time.perf_counter() - started_at) < seconds or not reads:
-        variable.get(max_age=max_age_s)
+        read()
         reads += 1
-    return elapsed_s / reads * 1e6
+    return reads / elapsed_s
 
 
 def measure(
     sections: Container[str], *, rounds: int, seconds: float, folder: Path, say: Callable[[str], None]
 ) -> list[Figure]:
-    """Return the two latencies and their ratio, if the section is selected."""
+    """Return the rates and the speed-up, if the section is selected."""
     if SECTION not in sections:
         return []
-    plain, cached = [], []
+    plain, cached, new_handles = [], [], []
     with LocalCluster(3, folder / SECTION) as cluster, Client(cluster.address) as client:
-        variable = Variable("settings", client, type=_Settings)
+
+        def new_handle() -> Variable[_Settings]:
+            return Variable("settings", client, type=_Settings)
+
+        variable = new_handle()
         variable.set(_Settings(100, ["db1:5432", "db2:5432"], is_paused=False))
         for _ in range(rounds):
-            plain.append(_mean_us(variable, None, seconds))
-            cached.append(_mean_us(variable, MAX_AGE_S, seconds))
-            say(f"settings read: {plain[-1]:.1f} µs, and {cached[-1]:.1f} µs with max_age")
+            plain.append(_per_second(variable.get, seconds))
+            cached.append(_per_second(lambda: variable.get(max_age=MAX_AGE_S), seconds))
+            new_handles.append(_per_second(lambda: new_handle().get(max_age=MAX_AGE_S), seconds))
+            say(f"settings reads: {plain[-1]:,.0f}/s, and {cached[-1]:,.0f}/s with max_age")
     rows = (
-        ("settings read", "µs", plain),
-        (f"settings read with max_age={MAX_AGE_S:g}", "µs", cached),
-        ("speed-up with max_age", "times", [slow / fast for slow, fast in zip(plain, cached, strict=True)]),
+        ("settings reads", "/s", plain),
+        (f"with max_age={MAX_AGE_S:g}", "/s", cached),
+        (f"with max_age={MAX_AGE_S:g}, and a new handle for each read", "/s", new_handles),
+        ("speed-up with max_age", "times", [fast / slow for slow, fast in zip(plain, cached, strict=True)]),
     )
     return [
         Figure(name=name, unit=unit, section=SECTION, values=tuple(values)) for name, unit, values in rows

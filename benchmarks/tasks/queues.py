@@ -5,6 +5,7 @@ Invariants:
      blocking client, except for nats-py, which needs an event loop.
   2. The systems take turns, and no consumer empties its queue.
   3. A NATS consumer waits for the confirmation of an acknowledgment only where raftcoord's consumer does.
+  4. Workloads that are the same for a system share one measurement per round, so a setup has one rate.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import multiprocessing
 import signal
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -65,6 +66,12 @@ class Workload:
     @property
     def prefetch(self) -> int:
         return int((self.claims or {}).get("prefetch", 1))
+
+    def setup(self, system: str) -> Hashable:
+        """Return the parts of this workload that affect the system's client."""
+        if system == "RabbitMQ" and self.claims is not None:
+            return self.prefetch, self.acknowledged_together
+        return repr(self.claims)
 
 
 WORKLOADS: Final = {
@@ -206,29 +213,37 @@ def _work(
 
 
 def _compare(
-    brokers: dict[str, Broker], workload: Workload, processes: int, options: argparse.Namespace
-) -> Figure:
-    if workload.acknowledged_together > 1:
-        brokers = {name: broker for name, broker in brokers.items() if broker.has_cumulative_acks}
-    rates: dict[str, list[float]] = {name: [] for name in brokers}
-    backlog = options.jobs + processes * (_WARMUP_STEPS + 2 * workload.prefetch)
+    brokers: dict[str, Broker], workloads: Sequence[Workload], processes: int, options: argparse.Namespace
+) -> Iterator[Figure]:
+    """Measure all workloads in the same rounds, and yield a figure for each."""
+
+    def systems(workload: Workload) -> list[str]:
+        is_plain = workload.acknowledged_together == 1
+        return [name for name, broker in brokers.items() if is_plain or broker.has_cumulative_acks]
+
+    turns = {(name, each.setup(name)): each for each in workloads for name in systems(each)}
+    rates: dict[tuple[str, Hashable], list[float]] = {turn: [] for turn in turns}
     context = multiprocessing.get_context("spawn")
     with context.Manager() as manager, ProcessPoolExecutor(processes, context) as pool:
         limits = manager.Barrier(processes), options.seconds, options.jobs // processes
         for _ in range(options.rounds):
-            for name, broker in brokers.items():
+            for (name, setup), workload in turns.items():
+                broker = brokers[name]
+                backlog = options.jobs + processes * (_WARMUP_STEPS + 2 * workload.prefetch)
                 broker.fill(broker.address, backlog)
                 time.sleep(options.seconds / 3)  # the servers finish their background work
                 running = [pool.submit(_work, broker, workload, *limits) for _ in range(processes)]
                 jobs, durations_s = zip(*(each.result() for each in running), strict=True)
-                rates[name].append(sum(jobs) / max(durations_s))
-    return Figure(
-        name=f"{workload.title}, {processes} process{'es' * (processes > 1)}",
-        unit="/s",
-        section=SECTION,
-        values=tuple(rates.pop(OWN)),
-        others={name: Series(values=tuple(values)) for name, values in rates.items()},
-    )
+                rates[name, setup].append(sum(jobs) / max(durations_s))
+    for workload in workloads:
+        series = {name: Series(values=tuple(rates[name, workload.setup(name)])) for name in systems(workload)}
+        yield Figure(
+            name=f"{workload.title}, {processes} process{'es' * (processes > 1)}",
+            unit="/s",
+            section=SECTION,
+            values=series.pop(OWN).values,
+            others=series,
+        )
 
 
 @contextlib.contextmanager
@@ -288,10 +303,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options, figures = _arguments(arguments), []
     options.data_dir.mkdir(parents=True, exist_ok=True)
     with _brokers(options.data_dir.resolve(), options.others) as (brokers, versions):
-        for workload in (WORKLOADS[name] for name in options.only):
-            for processes in workload.processes:
-                figures.append(_compare(brokers, workload, processes, options))
-                print(report.text(figures[-1:], "").strip(), flush=True)
+        selected = [WORKLOADS[name] for name in options.only]
+        for processes in sorted({count for each in selected for count in each.processes}):
+            workloads = [each for each in selected if processes in each.processes]
+            for figure in _compare(brokers, workloads, processes, options):
+                figures.append(figure)
+                print(report.text([figure], "").strip(), flush=True)
     path = report.save_and_announce(figures, SECTION, options.data_dir, options.json, systems=versions)
     if options.page:
         page.write([path])

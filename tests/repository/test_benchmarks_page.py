@@ -24,6 +24,7 @@ from benchmarks.harness.cases import (
 from benchmarks.harness.figures import Figure, Load, Series
 from benchmarks.harness.generator import Job
 from benchmarks.scenarios import failover, side_by_side
+from benchmarks.scenarios.sizing import QUOTA
 from benchmarks.systems.raftcoord_replicas import RAFTCOORD
 from benchmarks.systems.system import Setup
 from benchmarks.systems.zookeeper import ZOOKEEPER
@@ -97,6 +98,15 @@ def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copi
     figure = Figure(name="a read", unit="ms", section="http", values=(1, 4, 6), others=etcd)
     page.write([saved(tmp_path / "a", 1, figure)], copies)
     assert "| a read | 4 ms | 2 ms | 2.00 (0.50–3.00) |" in text_of(copies)
+    assert "raftcoord 0.1, etcd 3.5; medians of 3 rounds." in text_of(copies)
+
+
+def test_sizing_page_relates_memory_to_quota_usage(tmp_path: Path, copies: list[Path]) -> None:
+    figure = Figure(
+        name="a key", unit="B", section="objects", values=(600,), others={QUOTA: Series(values=(400,))}
+    )
+    page.write([saved(tmp_path / "a", 1, figure)], copies)
+    assert "| a key | 600 B | 1.5 |" in text_of(copies)
 
 
 def test_benchmarks_page_leaves_cell_of_unmeasured_system_empty(tmp_path: Path, copies: list[Path]) -> None:
@@ -117,7 +127,7 @@ def test_benchmarks_page_shows_nats_variants_only_in_their_table(tmp_path: Path,
     page.write([saved(tmp_path / "a", 1, *figures)], copies)
     parts = {part["name"]: part[0] for part in page.PART.finditer(text_of(copies))}
     assert "| sets | 1/s | 2/s | 3/s |\n" in parts["side-by-side"]
-    assert "| sets | 1/s | 3/s | 4/s | 5/s |\n" in parts["nats"]
+    assert "| sets | 4/s | 5/s |\n" in parts["nats"]
     assert "etcd" not in parts["nats"]
 
 
@@ -160,7 +170,7 @@ def test_benchmarks_page_plot_is_redrawn_from_zone_figures(
     figures = zones(times_etcd=4, median_ms=7)
     page.write([saved(tmp_path / "a", 1, *figures)], copies)
     text = text_of(copies)
-    assert "Python 3.11, raftcoord 0.1, etcd 3.5; medians" in text
+    assert "Python 3.11, raftcoord 0.1, etcd 3.5.\n" in text
     assert drawn == [(figures, tmp_path / page.PLOT)]
 
 
