@@ -216,7 +216,12 @@ def test_token_removal_ends_its_http_leases_and_waits(gateway, admin, tokens, na
     ]
     gateway.await_requests(3)
     admin.remove_token(f"t{name[:8]}")
-    assert [wait.reply().error[:2] for wait in waits] == [(401, "unauthenticated")] * 3
+    claim, *watches = (wait.reply() for wait in waits)
+    # A claim has its own session, and the gateway can learn of its end before the token is rejected.
+    if claim.error == (504, "outcome_unknown", "unknown"):
+        assert claim.body["message"].startswith("the call's session ended")
+        claim = gateway.post("queue/claim", body, token=token)
+    assert [reply.error[:2] for reply in (claim, *watches)] == [(401, "unauthenticated")] * 3
     assert gateway.metric("raftcoord_http_tokens") == cached - 1
     gateway.ok("lock/acquire", {"name": name}, token=tokens["all"])
 
