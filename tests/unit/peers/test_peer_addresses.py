@@ -12,7 +12,7 @@ from raftcoord.peers.dialling import HEAD_START_S, DialAttempt
 from raftcoord.peers.transport import CONNECT_TIMEOUT_S
 from raftcoord.runtime import LoopNetwork, MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError
-from tests.support.autojump_loop import let_pass, until
+from tests.support.autojump_loop import jumping_loop, let_pass, until
 from tests.support.fake_replica import elapsed
 from tests.support.moving_hosts import MovingHosts
 from tests.support.peer_node import Node
@@ -29,6 +29,7 @@ def network_with(*ips: str, host: str = "b") -> MovingHosts:
 
 async def start_pair(addresses: dict[str, str], network: MovingHosts) -> Node:
     """Start a and b, and return a. Only a can reach the other, by the host name that `network` has."""
+    jumping_loop().inlines_threads = True
     [host] = network.names
     pair = {name: addresses[name] for name in "ab"}
     await Node("b", pair, network=MovingHosts()).start()
@@ -43,7 +44,7 @@ async def test_only_a_silent_address_delays_the_next_and_only_by_its_head_start(
     addresses: dict[str, str], host: str, ips: tuple[str, ...]
 ) -> None:
     a = await start_pair(addresses, network_with(*ips, host=host))
-    await until(lambda: a.up)  # generating the certificates takes real time
+    await until(lambda: a.up)
     for _ in range(2):
         a.transport.close_links("the connection broke")
         took = elapsed()
