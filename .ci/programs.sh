@@ -22,7 +22,7 @@ declare -A PACKAGES=(
     [spin]=spin
     [systemctl]=systemd
     [venv]="python3 python3-venv"
-    [wine]=wine64
+    [wine]="wine64 wine64-preloader" # without the preloader, a process dies if its random heap address is one that Wine needs
 )
 # The tests start these servers themselves, so the programs are unpacked without Debian's services.
 SERVERS=" haproxy nginx prometheus promtool "
@@ -33,7 +33,7 @@ has() {
     headers) [[ -f "$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ]] ;;
     gcc) command -v gcc && [[ -e /usr/include/stdio.h ]] ;;
     chromium) command -v chromium || command -v google-chrome ;;
-    wine) PATH="$PATH:/usr/lib/wine" command -v wine64 || command -v wine ;;
+    wine) [[ -x /usr/lib/wine/wine64-preloader ]] || command -v wine64 || command -v wine ;;
     *) command -v "$1" ;;
     esac >/dev/null 2>&1
 }
