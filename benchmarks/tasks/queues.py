@@ -67,11 +67,13 @@ class Workload:
     def prefetch(self) -> int:
         return int((self.claims or {}).get("prefetch", 1))
 
-    def setup(self, system: str) -> Hashable:
-        """Return the parts of this workload that affect the system's client."""
-        if system == "RabbitMQ" and self.claims is not None:
-            return self.prefetch, self.acknowledged_together
+    def setup(self) -> Hashable:
+        """Return the parts of this workload that affect a raftcoord or NATS client."""
         return repr(self.claims)
+
+    def amqp_setup(self) -> Hashable:
+        """Return the parts that affect an AMQP client, which never waits after an acknowledgment."""
+        return None if self.claims is None else (self.prefetch, self.acknowledged_together)
 
 
 WORKLOADS: Final = {
@@ -89,6 +91,7 @@ class Broker(NamedTuple):
     address: str
     fill: Callable[[str, int], None]
     client: Callable[[str, Workload], AbstractContextManager[Run]]
+    setup: Callable[[Workload], Hashable] = Workload.setup
     has_cumulative_acks: bool = True
 
 
@@ -217,11 +220,14 @@ def _compare(
 ) -> Iterator[Figure]:
     """Measure all workloads in the same rounds, and yield a figure for each."""
 
-    def systems(workload: Workload) -> list[str]:
-        is_plain = workload.acknowledged_together == 1
-        return [name for name, broker in brokers.items() if is_plain or broker.has_cumulative_acks]
+    def turns_of(workload: Workload) -> list[tuple[str, Hashable]]:
+        return [
+            (name, broker.setup(workload))
+            for name, broker in brokers.items()
+            if workload.acknowledged_together == 1 or broker.has_cumulative_acks
+        ]
 
-    turns = {(name, each.setup(name)): each for each in workloads for name in systems(each)}
+    turns = {turn: workload for workload in workloads for turn in turns_of(workload)}
     rates: dict[tuple[str, Hashable], list[float]] = {turn: [] for turn in turns}
     context = multiprocessing.get_context("spawn")
     with context.Manager() as manager, ProcessPoolExecutor(processes, context) as pool:
@@ -236,7 +242,7 @@ def _compare(
                 jobs, durations_s = zip(*(each.result() for each in running), strict=True)
                 rates[name, setup].append(sum(jobs) / max(durations_s))
     for workload in workloads:
-        series = {name: Series(values=tuple(rates[name, workload.setup(name)])) for name in systems(workload)}
+        series = {name: Series(values=tuple(rates[name, setup])) for name, setup in turns_of(workload)}
         yield Figure(
             name=f"{workload.title}, {processes} process{'es' * (processes > 1)}",
             unit="/s",
@@ -255,7 +261,8 @@ def _brokers(folder: Path, others: Sequence[str]) -> Iterator[tuple[dict[str, Br
         versions = []
         if "RabbitMQ" in others:
             address, version = stack.enter_context(rabbitmq.run_rabbitmq(folder, _QUEUE))
-            brokers["RabbitMQ"] = Broker(address, _fill_rabbitmq, partial(_blocking_client, _rabbitmq_steps))
+            client = partial(_blocking_client, _rabbitmq_steps)
+            brokers["RabbitMQ"] = Broker(address, _fill_rabbitmq, client, Workload.amqp_setup)
             versions.append(f"RabbitMQ {version}")
         if "NATS" in others:
             for system in NATS, NATS_LAZY:

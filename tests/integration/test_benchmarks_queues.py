@@ -27,8 +27,12 @@ def test_queue_benchmark_refills_the_queue_and_reports_each_round(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("system", "same"), [("raftcoord", ("prefetch", "cumulative")), ("RabbitMQ", ("loop", "ack-with-next"))]
+    ("setup", "same"),
+    [
+        (queues.Workload.setup, ("prefetch", "cumulative")),
+        (queues.Workload.amqp_setup, ("loop", "ack-with-next")),
+    ],
 )
-def test_queue_benchmark_shares_a_measurement_only_between_equal_setups(system, same):
-    setups = {name: workload.setup(system) for name, workload in queues.WORKLOADS.items()}
+def test_queue_benchmark_shares_a_measurement_only_between_equal_setups(setup, same):
+    setups = {name: setup(workload) for name, workload in queues.WORKLOADS.items()}
     assert [(a, b) for a, b in combinations(setups, 2) if setups[a] == setups[b]] == [same]
