@@ -93,7 +93,10 @@ RAFTCOORD: Final = Project(
         "raftcoord/brokers": _integration("celery_transport", "celery_outages", "dramatiq_broker"),
         "raftcoord/celery": _integration("celery_*"),
         "raftcoord/cli": _integration("cli_*", "access", "backup"),
-        "raftcoord/client": (*_CLIENT, *_integration("faults", "variable_schema_changes")),
+        "raftcoord/client": (
+            *_CLIENT,
+            *_integration("faults", "variable_schema_changes", "pickled_blocks", "types_from_scripts"),
+        ),
         "raftcoord/console": _integration("console_commands"),
         "raftcoord/dask": tuple(
             f"tests/dask/test_dask_{name}.py"
