@@ -48,8 +48,11 @@ SCRIPT = """
     Inherited, Bound = new("Inherited"), new("Bound")
     B = typing.TypeVar("B", bound=Bound)
 
+    class Parent(Page[Inherited]):
+        pass
+
     @dataclasses.dataclass
-    class Subpage(Page[Inherited]):
+    class Subpage(Parent):
         pass
 
     @dataclasses.dataclass
