@@ -45,14 +45,18 @@ SCRIPT = """
 
     Plain, Inner, Item, Noted, Renamed, Aliased = map(new, "Plain Inner Item Noted Renamed Aliased".split())
     Outer, Local = new("Outer", Inner | None), new("Local", module="json")
-    Inherited, Bound = new("Inherited"), new("Bound")
+    Inherited, Distant, Bound = map(new, "Inherited Distant Bound".split())
     B = typing.TypeVar("B", bound=Bound)
 
-    class Parent(Page[Inherited]):
+    @dataclasses.dataclass
+    class Subpage(Page[Inherited]):
+        pass
+
+    class Parent(Page[Distant]):
         pass
 
     @dataclasses.dataclass
-    class Subpage(Parent):
+    class Grandchild(Parent):
         pass
 
     @dataclasses.dataclass
@@ -61,6 +65,7 @@ SCRIPT = """
 
     cases = [
         (Subpage, Subpage([Inherited(1)])), (Bounded, Bounded(Bound(1))),
+        (Grandchild, Grandchild([Distant(1)])),
         (Plain, Plain(1)), (Level, Level.LOW), (Point, Point(1)), (Row, {"x": 1}), (Local, Local(1)),
         (Outer, Outer(Inner(1))), (Page[Item], Page([Item(1)])),
         (typing.Annotated[Noted, ["unhashable"]], Noted(1)),
