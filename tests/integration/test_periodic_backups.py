@@ -200,7 +200,8 @@ def test_hung_or_garbled_backup_process_is_retried_without_stalling_replica(
 ) -> None:
     os.mkfifo(directory / "store-20260101T000000Z.backup")  # opening it blocks
     monkeypatch.setattr(auto_backup, "_MODULE", module)
-    monkeypatch.setattr(auto_backup, "PROCESS_TIMEOUT_S", 1.0)
+    if module != "this":  # the garbled process exits by itself, and must not race a short timeout
+        monkeypatch.setattr(auto_backup, "PROCESS_TIMEOUT_S", 1.0)
     status = SimpleNamespace(name="r1", identity="i", founders={"r1": "i"})
     engine: Any = SimpleNamespace(is_ready_leader=True, status=lambda: status)
     settings = {
