@@ -17,6 +17,7 @@ import msgpack
 import msgspec
 import pytest
 
+from raftcoord.client import typed_values
 from raftcoord.client.typed_values import converters, unpack_all
 from raftcoord.protocol.errors import WrongType
 from raftcoord.protocol.values import pack_value, unpack_value
@@ -195,6 +196,35 @@ def test_typed_handle_rejects_value_if_any_element_would_not_round_trip(around: 
     for parts in ((PART, 1, 2), (1, PART, 2), (1, 2, PART)):
         with pytest.raises(TypeError, match="would be read back as"):
             pack(around(*parts))
+
+
+@pytest.mark.parametrize("kind", [list[float], tuple[float, ...], set[float], frozenset[float]], ids=repr)
+def test_packing_typed_numbers_makes_no_python_call_per_item(kind: Any) -> None:
+    pack, _ = converters(kind, "x")
+    value, calls = kind(map(float, range(1000))), []
+    sys.setprofile(lambda frame, event, argument: calls.append(frame.f_globals is vars(typed_values)))
+    try:
+        blob = pack(value)
+    finally:
+        sys.setprofile(None)
+    assert blob == pack_value(value)
+    assert 0 < sum(calls) < 100
+
+
+@dataclass
+class Trail:
+    steps: Any
+
+    def __post_init__(self) -> None:
+        self.steps.append("validated")
+
+
+def test_validator_cannot_modify_the_list_that_is_being_written() -> None:
+    pack, _ = converters(Trail, "x")
+    trail = Trail([])
+    with pytest.raises(TypeError, match="would be read back as"):
+        pack(trail)
+    assert trail.steps == ["validated"]
 
 
 def test_reading_mismatched_value_raises_wrong_type_carrying_value() -> None:
