@@ -100,3 +100,6 @@ class Deadline:
 
     def _no_answer(self) -> NoAnswer:
         return NoAnswer(f"{self._what}: the call timed out after {self.timeout_s:g} s without a result")
+
+
+NO_DEADLINE: Final = Deadline(None, float, "")  # for hot paths; it never reads its clock

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
@@ -19,8 +18,8 @@ from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import decode, encode, seconds
 from raftcoord.dask.outbox import Outbox, StoredPub, outboxes
 from raftcoord.dask.shared_clients import Carried
-from raftcoord.objects.topic.handle import check_from_offset
-from raftcoord.protocol.errors import CallTimeout, RaftcoordError
+from raftcoord.objects.topic.handle import NOT_FETCHED, check_from_offset, check_retention
+from raftcoord.protocol.errors import CallTimeout
 from raftcoord.protocol.public import public
 from raftcoord.sync.client import SyncClientBase
 
@@ -33,6 +32,9 @@ class Pub(DaskHandle[StoredPub]):
         name: the topic name.
         worker: ignored; accepted for compatibility with Dask.
         client: the Dask client. Defaults to the current task's or process's client.
+        retention_count: how many messages the topic retains, and so how far a subscriber may fall behind
+            without missing any; 10,000 for a new topic. An omitted limit stays as it is.
+        retention_bytes: the same limit for the messages' serialized size; 64 MiB for a new topic.
         address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
@@ -44,10 +46,18 @@ class Pub(DaskHandle[StoredPub]):
         worker: Any = None,
         client: Client | None = None,
         *,
+        retention_count: int | None = None,
+        retention_bytes: int | None = None,
         address: str | Iterable[str] | None = None,
     ) -> None:
+        check_retention(retention_count, retention_bytes, None)
         super().__init__(name, client, address)
+        limits = {"retention_count": retention_count, "retention_bytes": retention_bytes}
+        self._limits = {option: limit for option, limit in limits.items() if limit is not None}
         self._outbox: Outbox | None = None
+
+    def _options(self) -> dict[str, Any]:
+        return {**super()._options(), **self._limits}  # workers before 0.13.0 reject these, even as None
 
     def _make(self, client: SyncClientBase) -> StoredPub:
         topic = StoredPub(self._store_name, client.aio)
@@ -72,7 +82,7 @@ class Pub(DaskHandle[StoredPub]):
         outbox = self._topic_outbox
         if outbox.is_full and not self._asynchronous:
             bridge.call(outbox.drain())
-        outbox.add(blob)
+        outbox.add(blob, self._limits)
 
     def flush(self, timeout: Timeout = None) -> Any:
         """Wait until every message that this process put on the topic has been published or has failed.
@@ -95,48 +105,16 @@ PREFETCH: Final = 1000
 
 
 class StoredSub(aio.Sub):
-    """A subscription that buffers fetched messages in `ready`, for callers on other threads."""
-
-    ready: deque[bytes]
+    """A subscription whose messages are taken by callers on other threads."""
 
     async def fill(self, timeout_s: float | None) -> None:
-        """Fetch messages until `ready` is not empty."""
-        deadline = Deadline(timeout_s, asyncio.get_running_loop().time, self._what)
-        await self._ensure_subscribed(deadline)
-        while not self.ready:
-            if not self._messages:
-                await self._fetch(deadline)
-            assert self._offset is not None
-            self._offset += len(self._messages)
-            self.ready.extend(self._messages)
-            self._messages.clear()
-
-    def take(self) -> Any:
-        """Pop and decode the next buffered message. Thread-safe.
-
-        Raises:
-            IndexError: the buffer is empty.
-            UnsupportedVersion, BadRequest: this release cannot decode the message, which is consumed anyway.
-        """
-        ready = self.ready
-        while True:
-            blob = ready[0]
-            message, decode_error = None, None
-            try:
-                message = decode(blob)
-            except RaftcoordError as error:
-                decode_error = error
-            # There are no calls from here on, so no interrupt or thread switch can lose the message.
-            if ready and ready[0] is blob:
-                del ready[0]
-                if decode_error is None:
-                    return message
-                raise decode_error
+        """Wait until a message is prefetched."""
+        await self._fill(Deadline(timeout_s, asyncio.get_running_loop().time, self._what))
 
     @property
     def position(self) -> int | None:
-        """The offset of the next message that `take` returns, or None if it is not known yet."""
-        return None if self._offset is None else self._offset - len(self.ready)
+        """The offset of the next message, or None if it is not known yet."""
+        return None if self._offset is None else self.offset
 
 
 @public("raftcoord.dask")
@@ -176,15 +154,13 @@ class Sub(DaskHandle[StoredSub]):
         self._subscribe()
 
     def _make(self, client: SyncClientBase) -> StoredSub:
-        sub = StoredSub(
+        return StoredSub(
             self._store_name,
             self._from_offset,
             client=client.aio,
             prefetch=PREFETCH,
             read_from_followers=self._read_from_followers,
         )
-        sub.ready = deque()
-        return sub
 
     def _subscribe(self) -> None:
         """Subscribe now, so that the subscription receives every message put from here on."""
@@ -222,22 +198,18 @@ class Sub(DaskHandle[StoredSub]):
             return self._get_async(timeout_s)
         sub = self._object
         deadline: Deadline | None = None
-        while True:
-            try:
-                return sub.take()
-            except IndexError:
-                deadline = deadline or Deadline(timeout_s, sub.client.clock.now, repr(self))
-                bridge.call(until_closed(self._ending_client(), timeout_s, sub.fill(deadline.left_s())))
+        while (message := sub._take(decode)) is NOT_FETCHED:
+            deadline = deadline or Deadline(timeout_s, sub.client.clock.now, repr(self))
+            bridge.call(until_closed(self._ending_client(), timeout_s, sub.fill(deadline.left_s())))
+        return message
 
     async def _get_async(self, timeout_s: float | None) -> Any:
         sub = self._object
         deadline = Deadline(timeout_s, sub.client.clock.now, repr(self))
-        while True:
-            try:
-                return sub.take()
-            except IndexError:
-                fill = sub.fill(deadline.left_s())
-                await bridge.call_async(until_closed(self._ending_client(), timeout_s, fill))
+        while (message := sub._take(decode)) is NOT_FETCHED:
+            fill = sub.fill(deadline.left_s())
+            await bridge.call_async(until_closed(self._ending_client(), timeout_s, fill))
+        return message
 
     next = __next__ = get
 

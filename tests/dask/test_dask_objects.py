@@ -250,6 +250,32 @@ def test_dask_sub_gets_many_messages_once_in_order(client: Client, name: str) ->
     assert [sub.get(timeout=0) for _ in range(5000)] == list(range(5000))
 
 
+def publish_numbers(pub, count):
+    for number in range(count):
+        pub.put(number)
+    pub.flush(timeout=60)
+
+
+def test_dask_pub_takes_its_retention_to_a_task(client: Client, name: str) -> None:
+    sub = Sub(name)
+    client.submit(publish_numbers, Pub(name, retention_count=12_000), 12_000).result()
+    assert [sub.get(timeout=0) for _ in range(12_000)] == list(range(12_000))
+
+
+@pytest.mark.parametrize("limit", ["retention_count", "retention_bytes"])
+def test_dask_pub_sets_only_the_limits_that_it_names(client: Client, name: str, limit: str) -> None:
+    plain, small = Pub(name), Pub(name, **{limit: 3})  # each message has one byte
+    publish_numbers(plain, 1)
+    publish_numbers(small, 10)
+    assert Sub(name, from_offset="start").get(timeout=0) == 7
+    client.submit(publish_numbers, Pub(name, **{limit: 100}), 1).result()
+    publish_numbers(plain, 10)  # it shares an outbox with `small`, whose limit would drop messages
+    assert Sub(name, from_offset="start").get(timeout=0) == 7
+    assert b"retention" not in pickle.dumps(plain)  # older workers lack the arguments
+    with pytest.raises(ValueError, match=limit):
+        Pub(name, **{limit: 0})
+
+
 def test_pickled_dask_sub_resumes_at_its_offset(client: Client, name: str) -> None:
     sub, pub = Sub(name), Pub(name)
     pub.put(1)

@@ -87,6 +87,17 @@ def test_lock_excludes_greenlets_and_gevent_hub_goes_idle(run: Run, order: str) 
     assert run(TAKE_TURNS + "print(gevent.wait(timeout=60))", order) == "30\nTrue\n"
 
 
+def test_get_of_prefetched_topic_message_lets_other_greenlets_run(run: Run) -> None:
+    script = """
+        raftcoord.Pub("log").put_many(range(100))
+        sub = raftcoord.Sub("log", "start")
+        sub.get()
+        other = gevent.spawn(lambda: None)
+        print(any(sub.get() and other.dead for _ in range(99)))
+        """
+    assert run(script) == "True\n"
+
+
 def test_greenlets_are_separate_lock_owners_without_thread_patch(run: Run) -> None:
     head = ("from gevent import monkey; monkey.patch_all(thread=False)", IMPORT)
     log = "import logging, sys; logging.basicConfig(stream=sys.stdout, format='%(message).26s')"

@@ -53,6 +53,16 @@ def test_watch_aclose_ends_every_waiting_task() -> None:
     asyncio.run(asyncio.wait_for(run(), WAIT_S))
 
 
+def test_watch_keeps_nothing_of_its_finished_waits() -> None:
+    async def run() -> None:
+        changes = ChangeBuffer(lambda: asyncio.sleep(0, [1]), str, skip_invalid=False)
+        watch = AsyncWatch(changes)
+        assert [await anext(watch) for _ in range(3)] == ["1"] * 3
+        assert not changes._waits  # each would leak, and raise in the event loop when the watch closes
+
+    asyncio.run(run())
+
+
 def test_watch_closed_just_before_its_wait_does_not_wait() -> None:
     changes = silent_changes()
     fill = changes.fill()  # the thread has found the watch open, but the loop has not started the wait

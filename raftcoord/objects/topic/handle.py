@@ -4,30 +4,33 @@ Invariants:
   1. From its offset on, a subscription returns every message once and in order, or counts it as missed.
   2. Its position advances atomically with the arrival of messages, so a cancelled call or a lost session
      never skips or repeats a message.
+  3. Only the event loop fetches, but any thread may take a prefetched message. Taking it is one atomic step,
+     also without the GIL, and a thread that is interrupted puts its message back.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from types import UnionType
-from typing import Any, ClassVar, Final, NamedTuple, cast
+from typing import Any, ClassVar, Final, NamedTuple
 
 from raftcoord.client.background import LoopLocal
 from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.deadline import Deadline
+from raftcoord.client.deadline import NO_DEADLINE, Deadline
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.handle import Errors, TimeoutMessages, checked_count, reject_misplaced_client
 from raftcoord.client.logs import get_logger
-from raftcoord.client.session.pending_grants import undo_unless_accepted
+from raftcoord.client.session.pending_grants import receipt
 from raftcoord.client.timeouts import Timeout, parse_duration_ms, parse_unused_ttl_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T
-from raftcoord.client.watches import unpack_at
+from raftcoord.client.watches import report_invalid
 from raftcoord.objects.topic.operations import (
     BYTES_MAX,
     MESSAGES_MAX,
@@ -40,10 +43,18 @@ from raftcoord.objects.topic.operations import (
     for_version,
 )
 from raftcoord.objects.variable.handle import NOT_GIVEN
-from raftcoord.protocol.errors import TOO_NEW, CallTimeout, Code, RaftcoordError, Rejected, SessionLost
+from raftcoord.protocol.errors import (
+    TOO_NEW,
+    BadRequest,
+    CallTimeout,
+    Code,
+    RaftcoordError,
+    Rejected,
+    SessionLost,
+)
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
-from raftcoord.protocol.values import Name
+from raftcoord.protocol.values import Name, unpack_value
 
 logger = get_logger(__name__)
 
@@ -51,6 +62,7 @@ logger = get_logger(__name__)
 PREFETCH: Final = 100
 START: Final = "start"
 SKIPPED: Final[Any] = object()  # in place of an invalid message
+NOT_FETCHED: Final[Any] = object()  # in place of a message, if none is prefetched
 
 
 @public("raftcoord")
@@ -244,12 +256,15 @@ class Sub(TypedHandle[T]):
         self._follower_read: LoopLocal[_FollowerRead] = LoopLocal()
         # the leader must check an explicit offset
         self._is_offset_validated = not isinstance(from_offset, int)
-        self._offset = from_offset if isinstance(from_offset, int) else None
-        self._messages: deque[bytes] = deque()
+        self._offset = from_offset if isinstance(from_offset, int) else None  # of the next fetch
+        self._messages: deque[tuple[int, bytes]] = deque()  # prefetched, with their offsets
+        self._popped = iter(self._messages.popleft, None)
+        client = self._client
+        self._shared = client._shared_waits_for((Read, self._key), client.request, may_join_late=True)
         self._missed = 0
 
     def _options(self) -> dict[str, Any]:
-        where = self._from_offset if self._offset is None else self._offset
+        where = self._from_offset if self._offset is None else self.offset
         return {
             **super()._options(),
             "from_offset": where,
@@ -266,9 +281,12 @@ class Sub(TypedHandle[T]):
         Raises:
             RuntimeError: the subscription has not been awaited yet (asyncio only).
         """
-        if self._offset is None:
+        if (fetched := self._offset) is None:  # read first: `_fetch` advances it after adding the messages
             raise RuntimeError(f"{self._what}: the subscription has not started; await it first")
-        return self._offset
+        try:
+            return self._messages[0][0]
+        except IndexError:
+            return fetched
 
     @property
     def missed(self) -> int:
@@ -304,33 +322,54 @@ class Sub(TypedHandle[T]):
             TopicDeleted: the topic was deleted during the wait.
             WrongType: the message does not match `type`.
         """
-        deadline = self._deadline(timeout)
-        await self._ensure_subscribed(deadline)
-        message = SKIPPED
-        while message is SKIPPED:
+        deadline = NO_DEADLINE if timeout is None else self._deadline(timeout)
+        if self._offset is None:
+            await self._ensure_subscribed(deadline)
+        while True:
             while not self._messages:
                 await self._fetch(deadline)
-            assert self._offset is not None
-            self._offset += 1
-            blob = self._messages.popleft()
-            message = self._decode(self._unpack, blob, self._offset - 1)
-        undo_unless_accepted(lambda: self._put_back(blob))
-        return cast(T, message)
+            offset, blob = taken = self._messages.popleft()
+            try:
+                message = self._unpack(blob)
+            except RaftcoordError as error:
+                self._skip_or_raise(error, offset)
+                continue
+            if (call_receipt := receipt()) is not None:  # the thread that waits may be interrupted
+                call_receipt.add(functools.partial(self._messages.appendleft, taken))
+            return message
 
-    def _decode(self, unpack: Callable[[bytes], T], blob: bytes, offset: int) -> Any:
-        """Unpack a message. Log an invalid one, and raise its error or return `SKIPPED`."""
+    def _take(self, unpack: Callable[[bytes], T]) -> Any:
+        """Remove and unpack a prefetched message, or return `SKIPPED` or `NOT_FETCHED` (invariant 3)."""
+        taken = None
         try:
-            return unpack_at(unpack, blob, self._name, "offset", offset)
+            # A signal handler can raise between a call and the assignment of its result, but not in `for`.
+            for taken in self._popped:
+                try:
+                    return unpack(taken[1])
+                except RaftcoordError as error:
+                    _raise_if_interrupt(error, taken[1])
+                    self._skip_or_raise(error, taken[0])
+                    return SKIPPED
         except RaftcoordError:
-            if self._skip_invalid:
-                return SKIPPED
+            raise
+        except BaseException as error:
+            if taken is not None:
+                self._messages.appendleft(taken)
+            elif isinstance(error, IndexError):
+                return NOT_FETCHED
             raise
 
-    def _put_back(self, blob: bytes) -> None:
-        """Undo a `get` whose caller never received the message."""
-        assert self._offset is not None
-        self._offset -= 1
-        self._messages.appendleft(blob)
+    def _skip_or_raise(self, error: RaftcoordError, offset: int) -> None:
+        """Log an invalid message, and raise its error unless the subscription skips such messages."""
+        report_invalid(error, self._name, "offset", offset)
+        if not self._skip_invalid:
+            raise error
+
+    async def _fill(self, deadline: Deadline) -> None:
+        """Wait until a message is prefetched. Another thread may take it before the caller does."""
+        await self._ensure_subscribed(deadline)
+        while not self._messages:
+            await self._fetch(deadline)
 
     def __aiter__(self) -> Sub[T]:
         return self
@@ -353,19 +392,22 @@ class Sub(TypedHandle[T]):
         offset = self._offset
         assert offset is not None
         result = await self._read(offset, deadline)
-        if result is None or self._messages or self._offset != offset:
+        if result is None or self._offset != offset:
             return
         next_offset, missed, blobs = result
-        self._offset = next_offset - len(blobs)
-        self._messages.extend(blobs)
-        if missed:
+        first = next_offset - len(blobs)
+        if missed:  # before another thread can take the message that follows the gap
+            self._offset = first
             self._report_missed(missed)
+        self._messages += enumerate(blobs, first)
+        self._offset = next_offset
 
     async def _read(self, offset: int, deadline: Deadline) -> Any:
         """Return [next offset, missed, messages] from `offset` on, or None if the read must be retried."""
         # Offset 0 means the start of the topic, which only the leader can resolve.
         if not (self._read_from_followers and offset) or deadline.timeout_s == 0:
-            return await self._call(Read(self._key, offset, self._prefetch), deadline)
+            shared = self._shared if offset else None  # 0 may mean a later topic than for an earlier caller
+            return await self._call(Read(self._key, offset, self._prefetch), deadline, None, shared)
         if not self._is_offset_validated:
             try:
                 timeout_s = deadline.left_s()
@@ -394,7 +436,8 @@ class Sub(TypedHandle[T]):
         """Like `_read`, but from any replica. An unfinished read is reused by the next call."""
         read = self._follower_read.value
         if read is None or read.offset != offset:
-            response = await self._client.subscribe(Read(self._key, offset, self._prefetch))
+            operation = Read(self._key, offset, self._prefetch)
+            response = await self._shared.poll_follower(operation, self._client.subscribe)
             read = self._follower_read.value = _FollowerRead(offset, response)
         with contextlib.suppress(CallTimeout):
             await asyncio.wait({read.response}, timeout=deadline.left_s())
@@ -416,12 +459,23 @@ class Sub(TypedHandle[T]):
 
     def _report_missed(self, count: int) -> None:
         self._missed += count
-        logger.warning("messages_missed topic=%r count=%d offset=%s", self._name, count, self._offset)
+        hint = "read faster, or raise the publisher's retention_count, retention_bytes or age limit"
+        logger.warning(
+            "messages_missed topic=%r count=%d offset=%s hint=%r", self._name, count, self._offset, hint
+        )
         if self._on_missed is not None:
             try:
                 self._on_missed(count)
             except Exception:  # a failing callback must not lose the messages
                 logger.exception("on_missed_failed topic=%r", self._name)
+
+
+def _raise_if_interrupt(error: RaftcoordError, blob: bytes) -> None:
+    """Raise a signal handler's exception, such as a ValueError, that made an intact message look corrupt."""
+    if isinstance(error, BadRequest) and error.__context__ is not None:
+        with contextlib.suppress(RaftcoordError):
+            unpack_value(blob)
+            raise error.__context__ from None
 
 
 def check_retention(

@@ -2,39 +2,36 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from raftcoord.client.deadline import Deadline
+from raftcoord.client import green
+from raftcoord.client.deadline import NO_DEADLINE, Deadline
 from raftcoord.client.timeouts import Timeout
-from raftcoord.client.typed_values import Stored
-from raftcoord.objects.topic.handle import SKIPPED, Sub
+from raftcoord.objects.topic.handle import NOT_FETCHED, SKIPPED, Sub
 from raftcoord.sync.handle import SyncTypedHandle
+from raftcoord.sync.loop_thread import is_exiting
 
 _V = TypeVar("_V")
 
 
 class SyncSub(SyncTypedHandle):
-    """Converts typed messages in the calling thread, which therefore also skips the invalid ones."""
+    """Takes and unpacks prefetched messages in the calling thread. Only a fetch needs the loop thread."""
 
     _aio: Sub
 
     # typed by `Sub`
     def _get(self, timeout: Timeout) -> _V:  # type: ignore[type-var]
-        message: _V
-        if self._converters is None:
-            message = self._client.run(self._aio.get(timeout))
-            return message
-        deadline = Deadline(timeout, self._client.aio.clock.now, self._aio._what)
-        while (message := self._client.run(self._get_with_offset(timeout), self._decode)) is SKIPPED:
-            timeout = deadline.left_s()
-        return message
+        sub = self._aio
+        deadline = NO_DEADLINE if timeout is None else Deadline(timeout, sub._client.clock.now, sub._what)
+        while True:
+            # A call also ends a daemon thread at exit, and lets other greenlets run.
+            if not sub._messages or is_exiting() or green.is_active():
+                self._client.run(sub._fill(deadline))
+            message: _V = sub._take(sub._unpack_now)
+            if message is SKIPPED:
+                deadline.left_s()  # raises if skipping has used up the time
+            elif message is not NOT_FETCHED:
+                return message
 
     def _anext(self) -> _V:  # type: ignore[type-var]
         return self._get(None)
-
-    async def _get_with_offset(self, timeout: Timeout) -> tuple[Stored, int]:
-        return await self._aio.get(timeout), self._aio.offset - 1
-
-    def _decode(self, received: tuple[Stored, int]) -> Any:
-        stored, offset = received
-        return self._aio._decode(self._read, stored.blob, offset)

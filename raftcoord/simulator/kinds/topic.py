@@ -263,7 +263,7 @@ def _subscription(caller: Caller, name: str, start_offset: int | None) -> aio.Su
 
 def _position(subscription: aio.Sub) -> tuple[int | None, int]:
     """Return a subscription's offset (None until known) and its number of missed messages."""
-    return subscription._offset, subscription.missed
+    return None if subscription._offset is None else subscription.offset, subscription.missed
 
 
 async def _next(subscription: aio.Sub, step: Step) -> tuple[int, int, Any]:

@@ -195,6 +195,40 @@ def watch_bursts(seed: int) -> Scenario:
     )
 
 
+def shared_waits(seed: int) -> Scenario:
+    """Each client has a crowd of subscribers and watchers, which join, time out and are cancelled.
+
+    Besides the faults of `watch_bursts`, a client's responses are delayed until later writes have completed.
+    """
+    rng = seeded_rng(seed, "shared waits")
+
+    def writes(name: str, *kinds: str) -> tuple[Step, ...]:
+        return tuple(
+            Step(kind=kind, name=name, think_ms=rng.choice((0, 0, 0, 50, 300)))
+            for kind in rng.choices(kinds, (20, 1), k=30)
+        )
+
+    def reads(kind: str, name: str) -> tuple[Step, ...]:
+        step = Step(kind=kind, name=name, timeout_ms=rng.choice((50, 200, 600)))
+        return tuple(
+            replace(step, think_ms=rng.choice((0, 0, rng.randrange(300))), cancel_ms=cancel_ms)
+            for cancel_ms in rng.choices((None, 40), (5, 1), k=16)
+        )
+
+    topic = rng.choice(("t1", "last4"))
+    writers = writes(topic, "publish", "delete_topic"), writes("iterated", "set", "delete")
+    clients = [ClientPlan(ttl_ms=3000, threads=writers)]
+    for subscribers, watchers in ((8, 0), (0, 5), (4, 3), (1, 1)):
+        calls = [("read_topic", topic)] * subscribers + [("watch", "iterated")] * watchers
+        clients.append(ClientPlan(ttl_ms=3000, threads=tuple(reads(*call) for call in calls)))
+    delays = [
+        Fault(at_ms=rng.randrange(400, 1500), kind="fade_client", target=name, last_ms=600)
+        for name in ("c3", "c4")
+    ]
+    bursts = watch_bursts(seed)
+    return replace(bursts, clients=tuple(clients), faults=sort_faults([*bursts.faults, *delays]))
+
+
 def stale_read_ages(seed: int) -> Scenario:
     """Stale reads on partitioned, restarted or lagging replicas must report their age correctly."""
     rng = seeded_rng(seed, "old looks")

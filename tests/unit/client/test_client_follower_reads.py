@@ -309,7 +309,8 @@ async def test_pending_follower_polls_move_immediately_when_replica_fails(how: s
     bad, good, leader = Peer(follow=disappoint), Peer(follow=serve_offsets), Peer()
     async with reading_from(bad, good, leader) as client:
         took = elapsed()
-        assert await asyncio.gather(*(sub_of(client).get() for _ in range(10))) == [40] * 10
+        subs = [aio.Sub(topic, 40, client, read_from_followers=True) for topic in range(10)]
+        assert await asyncio.gather(*(sub.get() for sub in subs)) == [40] * 10
         assert took() < 1
 
 

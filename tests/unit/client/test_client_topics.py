@@ -10,6 +10,7 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
+from raftcoord.client.session.pending_grants import Receipt, set_receipt
 from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.objects.event import operations as events
 from raftcoord.objects.queue import operations as queues
@@ -376,6 +377,22 @@ async def test_prefix_watch_catches_changes_made_during_paginated_listing(
 
 
 @connected()
+async def test_prefix_watch_does_not_revive_a_deleted_variable(peer: Peer, client: aio.Client) -> None:
+    """The variable is set at 14 and deleted during a resync. A lagging follower then reports only the set."""
+    gone, other = pack_name("f/gone"), pack_name("f/other")
+    variable = [gone, "variables", 0, 3, [], 0, pack_value("old"), [], None, None, 0, 0]
+    pages = iter([[5, None, [variable]], [10, pack_name("f/a"), []], [20, None, []]])
+    from_leader = iter([[5, []], [12, []]])  # the second is only the first page of changes
+    polls = iter([[10, None], [15, [[gone, pack_value("stale"), 14]]], [21, [[other, pack_value(1), 21]]]])
+    peer.answers = scripted({List: lambda r: ok(r, next(pages)), Changes: lambda r: ok(r, next(from_leader))})
+    peer.follow = lambda request: ok(request, next(polls))
+    watch = Watch(client, "f/")
+    assert await watch.next_changes("1s") == [("f/gone", "old", 3)]
+    assert await watch.next_changes("1s") == [("f/gone", aio.UNSET, 0)]
+    assert await watch.next_changes("1s") == [("f/other", 1, 21)]
+
+
+@connected()
 async def test_prefix_watch_reports_rollback_after_restore(peer: Peer, client: aio.Client) -> None:
     def variable(name: str, value: str, revision: int) -> list[Any]:
         return [pack_name(name), "variables", 0, revision, [], 0, pack_value(value), [], None, None, 0, 0]
@@ -403,8 +420,10 @@ async def test_subscription_redelivers_put_back_message_without_skipping(
 ) -> None:
     peer.answers = scripted({topics.Read: lambda r: ok(r, [r.operation.offset + 1, 0, [pack_value(1)]])})
     sub = aio.Sub("t", 5, client, prefetch=1)
+    set_receipt(receipt := Receipt(is_accepted=False))  # as if its thread had been interrupted
     assert await sub.get() == 1
-    sub._put_back(pack_value(1))  # as if its thread had been interrupted
+    receipt.settle()
+    assert sub.offset == 5
     assert [await sub.get(), await sub.get()] == [1, 1]
     assert [read.offset for read in peer.asked(topics.Read)] == [5, 6]
 
