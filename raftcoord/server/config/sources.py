@@ -255,8 +255,9 @@ def _allocate_free_ports(config: ServerConfig) -> dict[str, str]:
             host = address.removesuffix(_ANY_PORT)
             try:
                 bound = sockets.enter_context(bind_any_port(host.strip("[]")))
-            except OSError as error:
-                raise ConfigError(f"{setting}: cannot listen on {address}: {error.strerror}") from None
+            except (OSError, UnicodeError) as error:
+                reason = getattr(error, "strerror", "invalid hostname")
+                raise ConfigError(f"{setting}: cannot listen on {address}: {reason}") from None
             allocated[setting] = f"{host}:{bound.getsockname()[1]}"
     return allocated
 

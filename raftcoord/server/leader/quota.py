@@ -22,7 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.operation import SEQUENCE_MAX, LeaderOperation
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit, fullness_of
 from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
@@ -80,6 +80,7 @@ class Quota:
         self._batcher = batcher
         self._bootstrapper = bootstrapper
         self._reports, self._clock = reports, clock
+        store_bytes_max = min(store_bytes_max, SEQUENCE_MAX)  # the most that `SetStoreLimit` can carry
         self._own_limits = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)
         self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
         self._voter_reports: dict[str, Report] = {}  # each voter's latest report, by id

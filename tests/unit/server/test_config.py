@@ -594,3 +594,51 @@ def test_command_line_error_does_not_echo_secret(
     with pytest.raises(SystemExit):
         main([*MINIMAL, *flags])
     assert "two three" not in capsys.readouterr().err
+
+
+NAME_LISTS = ("metrics_queues", "metrics_locks_ignored", "metrics_tokens")
+MISTAKEN_ENTRIES = ("jobs\nmail", "jobs mail", "jobs;mail", '"jobs"', "'jobs'", "[jobs]", "shop/*", "*-eu")
+
+
+@pytest.mark.parametrize(
+    ("setting", "entry"),
+    [
+        *((setting, entry) for setting in NAME_LISTS for entry in MISTAKEN_ENTRIES),
+        ("metrics_queues", "shop/"),
+        ("metrics_queues", "*"),
+        ("metrics_locks_ignored", "*"),
+    ],
+)
+def test_list_entry_that_probably_matches_nothing_is_kept_with_a_warning(setting: str, entry: str) -> None:
+    loaded = parse(MINIMAL, {f"RAFTCOORD_{setting.upper()}": f"good, {entry}"})
+    assert getattr(loaded.config, setting) == f"good, {entry}"
+    (warning,) = loaded.warnings
+    assert warning.startswith(f"{setting}: {entry!r} is read as one literal name")
+
+
+def test_ordinary_name_lists_get_no_warning() -> None:
+    environment = {
+        "RAFTCOORD_METRICS_QUEUES": "jobs,\n/jobs, celery/queues/celery,shard[1],\n",
+        "RAFTCOORD_METRICS_LOCKS_IGNORED": "nightly-report, shop/cron/",
+        "RAFTCOORD_METRICS_TOKENS": "worker, *",
+    }
+    assert parse(MINIMAL, environment).warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "reason"),
+    [
+        ("metrics_queues", "q" * 2000, "exceeds the limit"),
+        ("secret", "a\udcff", "UTF-8"),
+        ("secret_old", "a\udcff", "UTF-8"),
+        ("data_dir", "/data\udcff", "UTF-8"),
+        ("data_dir", "/data\0", "NUL"),
+        ("listen", "127.0..1:7400", "invalid hostname"),
+        ("listen", "127.0..1:0", "invalid hostname"),
+        ("peer_listen", "127.0..1:7401", "invalid hostname"),
+        ("ops_listen", "127.0..1:7402", "invalid hostname"),
+    ],
+    ids=lambda text: ascii(text[:24]),
+)
+def test_value_that_would_crash_a_replica_is_refused(setting: str, value: str, reason: str) -> None:
+    assert re.match(f"{setting}: .*{reason}", refused("--" + setting.replace("_", "-"), value))

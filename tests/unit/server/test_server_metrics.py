@@ -12,6 +12,7 @@ from raftcoord import aio
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
+from raftcoord.protocol.values import NAME_BYTES_MAX
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 from tests.support.autojump_loop import let_pass, until
@@ -156,3 +157,15 @@ async def test_labeled_metrics_export_value_per_label(server: ReplicaServer, tmp
         assert registry.get_sample_value("raftcoord_rejected_total", {"reason": reason}) == count
     for outcome, count in (("different", 4), ("same", 5), ("too_few", 0)):
         assert registry.get_sample_value("raftcoord_comparisons_total", {"outcome": outcome}) == count
+
+
+async def test_queue_metrics_match_unusual_names_literally(tmp_path: Path) -> None:
+    longest = ("n" * 300 + "/").ljust(NAME_BYTES_MAX - 3, "q")  # too long as a namespace and a name
+    names = ["/jobs", "shop/", "/", "*", "my jobs", "a;b", longest]
+    async with (
+        serving(tmp_path, metrics_queues=",".join(names)) as server,
+        aio.Client(server.config.listen, set_as_default=False) as client,
+    ):
+        for name in names:
+            await aio.Queue(name, client=client).put(1)
+        assert {each.name: each.items for each in server.observe().queues()} == dict.fromkeys(names, 1)
