@@ -1,5 +1,5 @@
 """`cluster/raftcoord.service` under systemd: the replica recovers after its data directory is lost or moved,
-and works inside the unit's sandbox.
+works inside the unit's sandbox, and returns after SIGHUP.
 """
 
 from __future__ import annotations
@@ -128,10 +128,19 @@ check "no restart" test "$(systemctl show --property MainPID --value raftcoord)"
 check "system call filter" grep '^Seccomp:.2' /proc/$pid/status
 check "no capabilities" grep '^CapBnd:.0*$' /proc/$pid/status
 check "read-only /etc" grep ' /etc ro,' /proc/$pid/mountinfo
+restarts() { test "$(systemctl show --property NRestarts --value raftcoord)" = $1; }
+systemctl kill --signal HUP raftcoord
+check "restart after SIGHUP" restarts 1
+check "read after SIGHUP" raftcoord variable get data
+kill -HUP $(systemctl show --property MainPID --value raftcoord)
+check "restart after another SIGHUP" restarts 2
+check "read after another SIGHUP" raftcoord variable get data
+systemctl kill --signal TERM raftcoord
+check "no restart after SIGTERM" eval 'test "$(systemctl is-active raftcoord)" = inactive'
 """
 
 
-def test_unit_sandbox_allows_backups_certificate_reloads_and_custom_data_dir(tmp_path: Path) -> None:
+def test_unit_allows_custom_paths_and_certificate_reloads_and_restarts_after_sighup(tmp_path: Path) -> None:
     output = run_on_machine(CUSTOM_LOCATIONS, tmp_path)
     assert output.count("ok: ") == CUSTOM_LOCATIONS.count('\ncheck "'), output
 
