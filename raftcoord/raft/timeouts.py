@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from typing import Final
 
@@ -22,6 +23,9 @@ _DOUBLINGS_LIMIT: Final = 3
 _STRETCH_LIMIT: Final = 1 << _DOUBLINGS_LIMIT
 _SYNCS_PER_TIMEOUT: Final = 3  # a sync blocks the event loop, and a turn can have two
 _STABLE_TIMEOUTS: Final = 10  # the length of the period of invariant 3, in timeouts
+_STALL_RATIO: Final = 2  # a stalled sync takes this many times as long as the previous sync, or longer
+
+logger = logging.getLogger(__name__)
 
 
 class ElectionTimeouts:
@@ -53,9 +57,12 @@ class ElectionTimeouts:
         return self._backoff * draw_timeout_s(rng, *_FAST_TIMEOUT_S) + delay_s
 
     def record_sync(self, took_s: float) -> None:
-        """Record the duration of a journal sync."""
+        """Record the duration of a journal sync, and log a stall that can cause an election."""
         self._syncs_s.append(took_s)
         if _SYNCS_PER_TIMEOUT * took_s > self._configured_s or self.timeout_s > self._configured_s:
+            # Percentiles hide a rare stall. They do show an evenly slow disk, so that is logged only once.
+            if took_s > max(self._configured_s, _STALL_RATIO * self._syncs_s[-2]):
+                logger.warning("slow_sync took_ms=%d", 1000 * took_s)
             self._update()
 
     def excuse_term(self, term: int) -> None:

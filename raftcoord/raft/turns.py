@@ -9,13 +9,17 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.runtime import Clock
+from raftcoord.runtime.log_throttle import LogThrottle
 
 _MARGIN_S: Final = 0.0005  # fire slightly late: the engine acts only after a deadline has passed
+
+logger = logging.getLogger(__name__)
 
 
 class Turns:
@@ -83,6 +87,37 @@ class DeadlineTimer:
     def _fire(self) -> None:
         self._handle = None
         self._on_due()
+
+
+class WatchdogTimer(DeadlineTimer):
+    """A deadline timer that also logs when the event loop was blocked for longer than `blocked_s_max`.
+
+    Its owner must rearm it as soon as it has fired. The loop was then blocked if the timer fires late, or is
+    rearmed late. Nothing is measured until it has fired once, because startup blocks the loop.
+    """
+
+    def __init__(self, clock: Clock, on_due: Callable[[], None], blocked_s_max: float) -> None:
+        super().__init__(clock, on_due)
+        self._blocked_s_max = blocked_s_max
+        self._throttle = LogThrottle(clock.now)
+        self._expected_at: float | None = None  # when the timer should next fire or be rearmed
+
+    def arm(self, due: float) -> None:
+        super().arm(due)
+        if self._expected_at is not None:
+            self._check_in()
+
+    def _fire(self) -> None:
+        self._check_in()
+        super()._fire()
+
+    def _check_in(self) -> None:
+        now = self._clock.now()
+        late_s = 0.0 if self._expected_at is None else now - self._expected_at
+        self._expected_at = max(self._due, now)
+        # Throttle by duration, so that a short stall does not hide a long stall.
+        if late_s > self._blocked_s_max and self._throttle.should_log(f"{late_s:.0f}"):
+            logger.warning("loop_blocked for_ms=%d", 1000 * late_s)
 
 
 class BackgroundTasks:
