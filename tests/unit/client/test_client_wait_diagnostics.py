@@ -238,6 +238,18 @@ async def test_client_reaching_only_followers_reports_unreachable_leader_address
     assert refused_address in record.message
 
 
+@connected(hello=lambda number, options: welcome(ttl_ms=300_000))
+async def test_outage_warning_names_the_silent_replica_while_the_connection_is_open(
+    client: aio.Client, peer: Peer, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer.answers, peer.keep_alive, peer.hello = nothing, False, lambda number, options: SILENT
+    with pytest.raises(OutcomeUnknown):
+        await aio.Variable("x", client).set(1, timeout=4)
+    await until(lambda: "no_leader_reached" in caplog.text)
+    assert client.state is ClientState.CONNECTED
+    assert f"accepted the session ({peer.address}: " in caplog.text
+
+
 @pytest.mark.parametrize("version", [2, 3])
 @connected()
 async def test_rate_limit_acquire_during_outage_raises_within_grace_period(
