@@ -314,3 +314,9 @@ def test_replica_serves_with_idle_connections_up_to_limit_and_rejects_more(tmp_p
         for sequence in range(1, 201):
             answer = client.request([sequence, sequence - 1, variable.Set(NAME, VALUE)])
             assert answer[1] == Code.OK
+
+
+def test_python_m_raftcoord_is_the_command_line(tmp_path: Path) -> None:
+    with replica(tmp_path, program=("-m", "raftcoord", "serve")) as running:
+        running.process.terminate()
+        assert running.finish()[0] == 0

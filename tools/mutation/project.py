@@ -87,6 +87,7 @@ RAFTCOORD: Final = Project(
     package="raftcoord",
     places={
         "raftcoord/__init__.py": _integration("client_at_shutdown", "client_raw_forks"),
+        "raftcoord/__main__.py": (),
         "raftcoord/admin": _integration("access", "backup", "two_clusters"),
         "raftcoord/aio.py": (),
         "raftcoord/backup": _integration("backup", "periodic_backups"),
