@@ -46,7 +46,7 @@ type Config struct {
 	// URLs are the gateways, which are tried in turn after a failure. The default is the comma-separated
 	// list in RAFTCOORD_HTTP_URLS, or else http://127.0.0.1:7403.
 	URLs []string
-	// Token defaults to RAFTCOORD_TOKEN.
+	// Token defaults to RAFTCOORD_TOKEN, unless TokenFile is set.
 	Token string
 	// Namespace applies to all names, as in Python. It defaults to RAFTCOORD_NAMESPACE.
 	Namespace string
@@ -60,11 +60,15 @@ type Config struct {
 	HTTPClient *http.Client
 	// Logger reports failures that no call returns, such as a failed job. It defaults to log.Default().
 	Logger *log.Logger
+	// TokenFile is the path of a file with the token, and excludes Token. The file is reread, so leases and
+	// waits survive a token rotation. It has no default: pass os.Getenv("RAFTCOORD_TOKEN_FILE").
+	TokenFile string
 }
 
 // Client sends calls to the gateways. Share one within a process. It needs no cleanup.
 type Client struct {
 	config    Config
+	tokens    *tokenSource
 	gateway   atomic.Uint32 // the index of the URL that a new call tries first
 	watchdogs []watchdog    // by the index of the URL
 	numbering numbering
@@ -89,7 +93,6 @@ func New(config Config) (*Client, error) {
 		}
 		config.URLs = append(config.URLs, text)
 	}
-	config.Token = strings.TrimSpace(or(config.Token, os.Getenv("RAFTCOORD_TOKEN")))
 	config.Namespace = or(config.Namespace, os.Getenv("RAFTCOORD_NAMESPACE"))
 	config.Name = or(config.Name, defaultName(os.Args[0], os.Getpid()))
 	httpClient := *or(config.HTTPClient, defaultHTTPClient)
@@ -105,7 +108,11 @@ func New(config Config) (*Client, error) {
 	httpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	config.HTTPClient = &httpClient
 	config.Logger = or(config.Logger, log.Default())
-	client := &Client{config: config, watchdogs: make([]watchdog, len(config.URLs)), grace: deadlineGrace}
+	tokens, err := newTokenSource(config)
+	if err != nil {
+		return nil, err
+	}
+	client := &Client{config: config, tokens: tokens, watchdogs: make([]watchdog, len(config.URLs)), grace: deadlineGrace}
 	client.numbering.opening = make(chan struct{}, 1)
 	return client, nil
 }
@@ -241,8 +248,9 @@ func (c *Client) attempt(ctx context.Context, gateway uint32, r *request, out an
 	}
 	message.GetBody = nil // otherwise net/http resends the request itself, and hides that it may have applied
 	message.Header.Set("Content-Type", "application/json")
-	if c.config.Token != "" {
-		message.Header.Set("Authorization", "Bearer "+c.config.Token)
+	token := c.tokens.get(tokenAgeMax)
+	if token != "" {
+		message.Header.Set("Authorization", "Bearer "+token)
 	}
 	if r.key != "" {
 		message.Header.Set("Idempotency-Key", r.key)
@@ -261,7 +269,11 @@ func (c *Client) attempt(ctx context.Context, gateway uint32, r *request, out an
 	defer response.Body.Close()
 	data, err := io.ReadAll(response.Body)
 	if err == nil && response.StatusCode != http.StatusOK {
-		return responseError(r.route, response.StatusCode, data)
+		failure := responseError(r.route, response.StatusCode, data)
+		if failure.Code == ErrUnauthenticated && c.tokens.get(0) != token {
+			failure.isTemporary = true // the token was rotated, for example while this request waited
+		}
+		return failure
 	}
 	if out == nil {
 		out = &struct{}{} // still parsed, to tell a gateway's response from another server's page

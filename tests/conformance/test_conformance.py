@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import os
+import subprocess
+import sys
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
 
 import pytest
 
-from raftcoord import Lock, Pub, Queue, RateLimit, Semaphore, Variable
+from raftcoord import Admin, Lock, Pub, Queue, RateLimit, Semaphore, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
+from tests.conformance.drivers import Driver
 from tests.conformance.workloads import TTL_MS, Holds, Writes, check_holds
 from tests.support.gateway_process import TIMEOUT_S
 from tests.support.waiting import eventually
@@ -156,6 +165,22 @@ def test_failure_reason_from_http_client_reaches_dead_letter(http_drivers, name)
         worker.cancel()
 
 
+@dataclass
+class Order:
+    id: UUID
+    at: datetime
+    total: Decimal
+    counts: dict[int, int]
+
+
+def test_typed_python_worker_reads_jobs_from_http_clients(http_drivers, name):
+    expected = Order(UUID(int=7), datetime(2024, 5, 1, 12, 0, 0, 250_000, UTC), Decimal("19.9"), {42: 2})
+    for driver in http_drivers:
+        driver.call("put_order", name=name)
+        with Queue(name, type=Order).claim(timeout=TIMEOUT_S) as claim:
+            assert claim.value == expected, driver.language
+
+
 def test_lagging_http_client_watcher_relists_prefix(http_drivers, client, name):
     def shows(watcher, values):
         return eventually(lambda: watcher.events("values")[-1]["values"] == values)
@@ -284,3 +309,61 @@ def test_stopped_http_client_worker_returns_item_without_counting_delivery(http_
         for queue in (idle, busy, granted):
             with queue.claim(timeout=0) as claim:
                 assert claim.deliveries == 1, queue.name
+
+
+# Token rotation
+
+
+def test_locks_and_waits_survive_two_token_rotations_and_a_killed_leader(
+    programs, cluster, client, gateways, history, name, tmp_path
+):
+    ttl_s, admin, token_file = 12, Admin(cluster.address, secret=cluster.secret), tmp_path / "token"
+    environment = {
+        "RAFTCOORD_TOKEN_FILE": str(token_file),
+        "RAFTCOORD_ADDRESS": cluster.address,
+        "RAFTCOORD_HTTP_URLS": ",".join(gateway.url for gateway in gateways),
+    }
+
+    def deploy(token):
+        (tmp_path / "new").write_text(f'# production\nexport RAFTCOORD_TOKEN="{token}"\n')
+        (tmp_path / "new").replace(token_file)
+        return token
+
+    def rotate(old):
+        new = deploy(admin.rotate_token(name, keep_old=2, timeout=TIMEOUT_S))
+        assert eventually(lambda: gateways[0].post("variable/get", {"name": name}, token=old).status == 401)
+        return new
+
+    token, gate = deploy(admin.add_token(name, write=["*"])), Lock(name)
+    command = [sys.executable, "-m", "raftcoord.cli", "lock", f"{name}-shell", f"--ttl={ttl_s}s", "--", "cat"]
+    with contextlib.ExitStack() as stack:
+        shell = stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, env=os.environ | environment)
+        )
+        holds, waits = [], []
+        with gate:
+            for language, program in programs.items():
+                driver = stack.enter_context(Driver(language, program, history, environment, proxy=None))
+                holds.append(
+                    driver.start("hold", kind="lock", name=f"{name}-{language}", ttl_ms=1000 * ttl_s)
+                )
+                waits.append(driver.start("hold", kind="lock", name=name, ttl_ms=TTL_MS))
+                assert eventually(lambda: len(gate.waiters()) == len(waits))
+                assert driver.call("add", name=name) == len(waits)  # opens a session for numbered writes
+            locks = [Lock(f"{name}-{language}") for language in (*programs, "shell")]
+            assert eventually(lambda: all(lock.holder() for lock in locks))
+            holders = [lock.holder() for lock in locks]
+            token = rotate(token)
+            cluster.kill(leader := cluster.leader(TIMEOUT_S))
+            stack.callback(cluster.restart, leader)
+            rotate(token)
+            time.sleep(ttl_s + 1)  # a holder that cannot renew loses its lock
+            assert [lock.holder() for lock in locks] == holders
+        for count, (hold, wait) in enumerate(zip(holds, waits, strict=True), len(waits) + 1):
+            wait.expect("held")  # in the original order
+            wait.cancel()
+            assert hold.driver.call("add", name=name) == count
+            hold.driver.call("set", name=f"{name}-guarded", value=1, under=hold.id)
+            hold.cancel()
+            assert not hold.expect("ended")["lost"]
+    assert shell.returncode == 0

@@ -1,6 +1,7 @@
 /** The list of gateways: which one to try first, and one attempt of a call. */
 import { hasCode, isTemporary, messageOf, RaftcoordError } from "./errors.js";
 import { type Fetch, type Reply, send } from "./http.js";
+import type { TokenSource } from "./token.js";
 
 const UNREACHED = /^(ECONNREFUSED|ENOTFOUND|UND_ERR_CONNECT_TIMEOUT)$/;
 const UNTRUSTED =
@@ -29,17 +30,15 @@ export class Gateways {
   /** The index of the gateway that a new call tries first. */
   current = 0;
   readonly #gateways: Gateway[];
-  readonly #headers: Record<string, string>; // not a property, or `console.log(job)` would print the token
 
   constructor(
     /** The gateways' base URLs, which end with a slash. */
     urls: URL[],
     private readonly query: string,
-    headers: Record<string, string>,
+    private readonly token: TokenSource,
     private readonly fetch: Fetch | undefined,
   ) {
     this.#gateways = urls.map(({ origin, pathname }) => ({ origin, path: `${pathname}v1/`, responses: 0 }));
-    this.#headers = headers;
   }
 
   get count(): number {
@@ -55,7 +54,10 @@ export class Gateways {
     const { route, text: body, key, signal } = attempt;
     const gateway = this.#gateways[index] as Gateway;
     const { origin, responses } = gateway;
-    const headers = key === undefined ? { ...this.#headers } : { ...this.#headers, "Idempotency-Key": key };
+    const token = this.token();
+    const headers: Record<string, string> = { "Content-Type": "application/json", "User-Agent": "raftcoord" };
+    if (token) headers.Authorization = `Bearer ${token}`;
+    if (key !== undefined) headers["Idempotency-Key"] = key;
     const request = {
       origin,
       path: gateway.path + route + this.query,
@@ -74,6 +76,10 @@ export class Gateways {
       // This call may have no time for another attempt, so the next call starts elsewhere.
       const seemsHealthy = signal?.aborted && (attempt.waits || gateway.responses > responses);
       if (!seemsHealthy) this.current = (index + 1) % this.count;
+    }
+    if (hasCode(outcome, "unauthenticated") && this.token(0) !== token) {
+      // The token was rotated, for example while this request waited, so a retry can succeed.
+      return new RaftcoordError("unavailable", outcome.message, outcome.applied);
     }
     return outcome;
   }

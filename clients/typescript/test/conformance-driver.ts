@@ -19,7 +19,7 @@ interface Command {
   per_ms: number;
 }
 
-const client = new Client();
+const client = new Client({ tokenFile: process.env.RAFTCOORD_TOKEN_FILE });
 const running = new Map<number, AbortController>();
 const leases = new Map<number, Lease>();
 
@@ -84,6 +84,15 @@ const operations: Record<string, (command: Command, signal: AbortSignal) => Prom
     client.rateLimit(name, { limit, perMs }).acquire({ signal }),
   async put({ name, value }, signal) {
     await client.queue(name).put(value, { signal });
+  },
+  async put_order({ name }, signal) {
+    const order = {
+      id: "00000000-0000-0000-0000-000000000007",
+      at: new Date(Date.UTC(2024, 4, 1, 12, 0, 0, 250)),
+      total: 19.9,
+      counts: { 42: 2 },
+    };
+    await client.queue(name).put(order, { signal });
   },
   async publish({ name, value }, signal) {
     await client.topic(name).publish(value, { signal });

@@ -11,7 +11,8 @@ async function lead({ signal, fencingToken }: Leadership<string>) {
   }
 }
 
-const election = new Client().election<string>("scheduler");
+const client = new Client({ tokenFile: process.env.RAFTCOORD_TOKEN_FILE });
+const election = client.election<string>("scheduler");
 while (!stop.signal.aborted) {
   await election.run("10.0.0.5:8000", lead, { signal: stop.signal }).catch((error) => {
     if (!stop.signal.aborted && error.code !== "lease_lost") throw error; // otherwise campaign again

@@ -5,7 +5,8 @@ import { Client } from "raftcoord";
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
 
-const jobs = new Client().queue<string>("jobs");
+const client = new Client({ tokenFile: process.env.RAFTCOORD_TOKEN_FILE });
+const jobs = client.queue<string>("jobs");
 await jobs.work(
   // The result is stored together with the job's acknowledgement.
   (job) => job.ack({ put: [{ name: "results", value: job.value.toUpperCase() }] }),

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"math/big"
 	"os"
 	"sync"
 	"time"
@@ -35,7 +36,7 @@ var (
 
 func main() {
 	var err error
-	if client, err = raftcoord.New(raftcoord.Config{}); err != nil {
+	if client, err = raftcoord.New(raftcoord.Config{TokenFile: os.Getenv("RAFTCOORD_TOKEN_FILE")}); err != nil {
 		log.Fatal(err)
 	}
 	cancels := map[int]context.CancelFunc{}
@@ -92,6 +93,13 @@ func (c command) run(ctx context.Context) (any, error) {
 		return client.Add(ctx, c.Name, 1)
 	case "put":
 		return nil, raftcoord.NewQueue(client, c.Name).Put(ctx, c.Value)
+	case "put_order":
+		return nil, raftcoord.NewQueue(client, c.Name).Put(ctx, object{
+			"id":     "00000000-0000-0000-0000-000000000007",
+			"at":     time.Date(2024, 5, 1, 13, 0, 0, 250_000_001, time.FixedZone("CET", 3600)),
+			"total":  big.NewFloat(19.9),
+			"counts": map[int]int{42: 2},
+		})
 	case "publish":
 		return raftcoord.NewTopic(client, c.Name).Publish(ctx, c.Value)
 	case "permit":

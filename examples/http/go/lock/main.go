@@ -7,12 +7,13 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"os"
 
 	"raftcoord"
 )
 
 func main() {
-	client, err := raftcoord.New(raftcoord.Config{})
+	client, err := raftcoord.New(raftcoord.Config{TokenFile: os.Getenv("RAFTCOORD_TOKEN_FILE")})
 	if err == nil {
 		err = report(context.Background(), client)
 	}
