@@ -1,0 +1,216 @@
+"""A guarded command's descendants end with its lock, lease or claim, under cron and in a real terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from raftcoord import Admin, Client, Lock, Queue
+from raftcoord.local.local_cluster import LocalCluster
+from tests.integration.processes import CLI, is_alive
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")]
+
+# Usage: job.py NAME [stubborn] [group]. Logs its PID, and then each signal. Unless it is stubborn, it exits
+# after the first signal, but slowly enough to log a second signal.
+JOB = """
+import os, signal, sys
+signals = {signal.SIGTERM, signal.SIGINT}
+signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+if "group" in sys.argv:
+    os.setpgid(0, 0)
+with open(sys.argv[1] + ".log", "w", buffering=1) as log:
+    print(os.getpid(), file=log)
+    wait_s = 600
+    while received := signal.sigtimedwait(signals, wait_s):
+        print(signal.Signals(received.si_signo).name, file=log)
+        wait_s = 600 if "stubborn" in sys.argv else 0.3
+"""
+CRON, TERMINAL = "cron", "terminal"
+
+
+class Script:
+    """A shell script under `raftcoord lock`, in which `./job` runs JOB."""
+
+    def __init__(
+        self, cluster: LocalCluster, client: Client, path: Path, stack: contextlib.ExitStack
+    ) -> None:
+        self.address, self.client, self.path, self.stack = cluster.address, client, path, stack
+        self.name = str(path)
+        (path / "job.py").write_text(JOB)
+        for name, command in {"job": (sys.executable, "-S", "job.py"), "cli": CLI}.items():
+            (path / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+            (path / name).chmod(0o755)
+
+    def start(
+        self, place: str, text: str, *, verb: str = "lock", grace: str = "10m", before: str = ""
+    ) -> None:
+        """Start the script. `before` runs in the same session and process group, but not under the lock."""
+        self.keyboard, terminal = os.openpty()
+        self.stack.callback(os.close, self.keyboard)
+        self.stack.callback(os.close, terminal)
+        session = ["setsid", "--ctty"] if place == TERMINAL else ["setsid"]
+        wrapper = ["./cli", *verb.split(), self.name, "--kill-after", grace, "--", "sh", "-c", text]
+        self.wrapper = subprocess.Popen(
+            ["env", "--default-signal", *session, "sh", "-c", f"{before} exec {shlex.join(wrapper)}"],
+            stdin=terminal,
+            cwd=self.path,
+            env={**os.environ, "RAFTCOORD_ADDRESS": self.address},
+        )
+        self.stack.callback(self.wrapper.wait)
+        self.stack.callback(self.wrapper.kill)
+
+    def job(self, name: str) -> int:
+        """Wait for a job to start, and return its PID."""
+        log = self.path / f"{name}.log"
+        assert eventually(lambda: log.exists() and log.read_text())
+        process = psutil.Process(int(log.read_text().split()[0]))
+        self.stack.callback(kill, process)
+        return process.pid
+
+    def signals(self, name: str) -> list[str]:
+        return (self.path / f"{name}.log").read_text().split()[1:]
+
+    def cause(self, event: str) -> None:
+        if event == "loss":
+            holder = Lock(self.name, client=self.client).holder()
+            assert holder is not None
+            Admin(self.address).end_session(holder.session_id)
+        elif event == "ctrl-c":
+            os.write(self.keyboard, b"\x03")
+        elif event == "kill-group":
+            os.killpg(self.wrapper.pid, signal.SIGKILL)
+        else:
+            self.wrapper.send_signal(signal.Signals[event])
+
+    def end(self, event: str) -> int:
+        """Cause the event, wait for the wrapper and its reaper, and return the wrapper's exit code."""
+        children = psutil.Process(self.wrapper.pid).children()
+        (reaper,) = [child.pid for child in children if os.getsid(child.pid) == child.pid]
+        self.cause(event)
+        code = self.wrapper.wait(60)
+        assert eventually(lambda: not is_alive(reaper))
+        return code
+
+
+def kill(process: psutil.Process) -> None:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        process.kill()
+
+
+@pytest.fixture
+def script(cluster: LocalCluster, client: Client, tmp_path: Path) -> Iterator[Script]:
+    with contextlib.ExitStack() as stack:
+        yield Script(cluster, client, tmp_path, stack)
+
+
+@pytest.mark.parametrize(
+    ("place", "event", "code"),
+    [
+        (CRON, "loss", 125),
+        (CRON, "SIGTERM", 143),
+        (CRON, "SIGINT", 130),
+        (CRON, "SIGKILL", -9),
+        (TERMINAL, "loss", 125),
+        (TERMINAL, "SIGTERM", 143),
+        (TERMINAL, "ctrl-c", 130),
+        (TERMINAL, "SIGKILL", -9),
+        (TERMINAL, "kill-group", -9),
+    ],
+)
+def test_descendants_are_stopped_but_not_a_service_or_a_bystander(
+    script: Script, place: str, event: str, code: int
+) -> None:
+    text = """
+        setsid sh -c './job service stubborn; true' &
+        (./job stray stubborn group &)
+        timeout 1h env -i ./job timed stubborn &
+        ./job plain stubborn &
+        wait
+    """
+    script.start(place, text, grace="100ms", before="./job bystander stubborn group &")
+    jobs = {name: script.job(name) for name in ("service", "bystander", "stray", "timed", "plain")}
+    assert script.end(event) == code
+    assert [name for name, pid in jobs.items() if is_alive(pid)] == ["service", "bystander"]
+    assert script.signals("service") == script.signals("bystander") == []
+
+
+@pytest.mark.parametrize("verb", ["multilock", "rwlock read", "rwlock write", "semaphore run", "queue claim"])
+def test_every_guarded_command_stops_a_job_under_timeout(script: Script, client: Client, verb: str) -> None:
+    Queue(script.name, client=client).put("item")
+    script.start(CRON, "timeout 1h ./job a; true", verb=verb)
+    job = script.job("a")
+    assert (script.end("SIGTERM"), is_alive(job)) == (143, False)
+
+
+@pytest.mark.parametrize("event", ["loss", "SIGKILL"])
+def test_descendants_of_a_command_that_clears_its_environment_are_stopped(script: Script, event: str) -> None:
+    script.start(CRON, "exec env -i sh -c './job a group; true'")
+    job = script.job("a")
+    script.end(event)
+    assert not is_alive(job)
+
+
+@pytest.mark.parametrize(
+    ("place", "text"),
+    [
+        (CRON, "./job a; true"),
+        (CRON, "./job a group; true"),
+        (CRON, "./cli lock inner --kill-after 10m -- sh -c './job a; true'; true"),
+        (TERMINAL, "exec ./job a"),
+        (TERMINAL, "sh -c './job a; true'; true"),
+        (TERMINAL, "timeout 1h sh -c './job a; true'; true"),
+        (TERMINAL, "trap 'sleep 0.2; kill $!; wait' TERM; ./job a & wait"),
+        (TERMINAL, "./cli lock inner --kill-after 10m -- sh -c './job a; true'; true"),
+    ],
+)
+def test_job_gets_exactly_one_sigterm(script: Script, place: str, text: str) -> None:
+    script.start(place, text)
+    job = script.job("a")
+    assert (script.end("loss"), is_alive(job), script.signals("a")) == (125, False, ["SIGTERM"])
+
+
+def test_ctrl_c_is_followed_by_sigterm_only_for_a_job_that_it_missed(script: Script) -> None:
+    script.start(TERMINAL, "./job reached & ./job missed group & wait")
+    jobs = [script.job("reached"), script.job("missed")]
+    assert script.end("ctrl-c") == 130
+    assert not any(map(is_alive, jobs))
+    assert (script.signals("reached"), script.signals("missed")) == (["SIGINT"], ["SIGTERM"])
+
+
+def test_lock_is_held_during_the_grace_period_and_a_killed_wrapper_still_stops_the_job(
+    script: Script, client: Client
+) -> None:
+    script.start(CRON, "./job a stubborn group; true")
+    job = script.job("a")
+    script.cause("SIGTERM")
+    assert eventually(lambda: script.signals("a"))
+    assert Lock(script.name, client=client).locked()
+    script.end("SIGKILL")
+    assert not is_alive(job)
+
+
+@pytest.mark.parametrize(
+    ("place", "text", "event", "code"),
+    [
+        (TERMINAL, "nohup ./job a >/dev/null & wait", "SIGHUP", 129),
+        (CRON, "./job a group & wait", "SIGHUP", 129),
+        (TERMINAL, "trap 'exit 0' INT; ./job a group & wait", "ctrl-c", 0),
+    ],
+)
+def test_service_survives_a_hangup_and_a_ctrl_c_that_the_command_recovers_from(
+    script: Script, place: str, text: str, event: str, code: int
+) -> None:
+    script.start(place, text)
+    job = script.job("a")
+    assert (script.end(event), is_alive(job), script.signals("a")) == (code, True, [])
