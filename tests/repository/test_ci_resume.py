@@ -30,13 +30,13 @@ def ci(tmp_path, monkeypatch):
     subprocess.run(["git", "init", "--quiet"], check=True)
     commit()
 
-    def run(*options, during=""):
+    def run(*options, during="", stages=("docs", "go", "compatible"), **variables):
         path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
-        environment = {**os.environ, "PATH": path, "PYTHON": sys.executable, "DURING": during}
-        command = ["bash", ".ci/run", *options, "docs", "go", "compatible"]
+        environment = {**os.environ, "PATH": path, "PYTHON": sys.executable, "DURING": during, **variables}
+        command = ["bash", ".ci/run", *options, *stages]
         done = subprocess.run(command, env=environment, capture_output=True, text=True)
-        seed, *_, docs, go, compatible, _ = done.stdout.splitlines()
-        results = [line.split()[1] for line in (docs, go, compatible)]
+        seed, *lines, _ = done.stdout.splitlines()
+        results = [line.split()[1] for line in lines[-len(stages) :]]
         assert done.returncode == ("FAILED" in results)
         return seed, results
 
@@ -59,6 +59,20 @@ def test_resume_repeats_the_stages_that_read_a_changed_file(ci):
     assert ci("--resume") == (seed, ["ok", "ok", "ok"])
     commit()
     assert ci("--resume")[0] != seed
+
+
+@pytest.mark.parametrize("variable", ["PYTEST_ADDOPTS", "TEST_ARGS", "SAMPLE_SEED", "MAKEFLAGS", "GOFLAGS"])
+def test_resume_does_not_count_a_narrowed_run_as_a_full_pass(ci, variable):
+    assert ci(stages=["test"], **{variable: "narrowed"})[1] == ["ok"]
+    assert ci("--resume", stages=["test"], during="false")[1] == ["FAILED"]
+
+
+def test_resume_repeats_typescript_for_its_own_readme_but_not_for_the_manual(ci):
+    ci(stages=["typescript"])
+    for directory, result in (".", "skipped"), ("docs/guide", "skipped"), ("clients/typescript", "ok"):
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        Path(directory, "README.md").write_text("new")
+        assert ci("--resume", stages=["typescript"])[1] == [result]
 
 
 def test_resume_trusts_neither_a_pass_before_a_failure_nor_a_pass_during_an_edit(ci):
