@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pty
+import re
 import select
 import signal
 import subprocess
@@ -15,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Client, Lock, Variable
+from raftcoord import Client, Lock, MultiLock, Variable
 from raftcoord.cli.guarded_command import _GuardedProcess, _LossFlag
 from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.processes import CLI, Run, finished, is_alive, started
@@ -90,11 +91,34 @@ def test_cli_lock_exits_with_command_exit_status(cli: Run, command: tuple[str, .
     assert cli("lock", "a", "--", *command).code == code
 
 
-def test_cli_lock_exits_124_on_acquire_timeout(cli: Run, client: Client) -> None:
+@pytest.mark.parametrize(
+    ("timeout", "reason"), [("0", "is not available"), ("100ms", "was not acquired within 0.1 s")]
+)
+def test_cli_lock_exits_124_on_acquire_timeout_and_names_the_holder(
+    cli: Run, client: Client, timeout: str, reason: str
+) -> None:
     with Lock("held", client=client):
-        code, out, err = cli("lock", "held", "--timeout", "100ms", "--", "echo", "x")
+        code, out, err = cli("lock", "held", "--timeout", timeout, "--", "echo", "x")
     assert (code, out) == (124, "")
-    assert err == "raftcoord: lock 'held' was not acquired within 0.1 s; the command was not started\n"
+    assert re.fullmatch(
+        f"raftcoord: lock 'held' {reason}; the command was not started. "
+        rf"It is held by 'tester' \(session {client.session_id}\), last granted \d+ s ago\n",
+        err,
+    )
+
+
+@pytest.mark.parametrize(("names", "rest"), [("abc", ""), ("abcd", "; and 1 more")])
+def test_cli_multilock_names_three_held_locks_without_their_namespace(
+    cli: Run, cluster: LocalCluster, names: str, rest: str
+) -> None:
+    with (
+        Client(cluster.address, namespace="shop", name="web", set_as_default=False) as client,
+        MultiLock(list(names), client),
+    ):
+        code, _, err = cli("--namespace", "shop", "multilock", "free", *names, "--timeout", "0", "--", "true")
+    held = r"is held by 'web' \(session \d+\), last granted \d+ s ago"
+    assert code == 124
+    assert re.fullmatch(f".* not started. 'a' {held}; 'b' {held}; 'c' {held}{rest}\n", err)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])

@@ -54,6 +54,7 @@ MASKS = [
     (r"\braftcoord_(\w+?)_[\w-]{20,}", r"raftcoord_\1_ID"),
     (r"\b[0-9a-f]{8,}\b(?<!\b67108864)", "ID"),
     (r'(term:? |entry |snapshot up to |"(?:session|session_id|revision|fence)": |end-session )\d+', r"\1ID"),
+    (r"(?<=\(session )\d+", "ID"),
     (r"(?<=PORT  )( *)\d+(?= +127)", r"\1ID"),  # the lag of a dead replica: a difference of two ids
     # A leader names a dead replica only if it had its report, that is, if there was no election since.
     (r"(?<=limited by replica-0, replica-1)(, replica-2)?$", "[, replica-2]"),
