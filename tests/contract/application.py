@@ -53,8 +53,19 @@ def itself(function):
     return function
 
 
+def in_actor(dask, body, *creation):
+    future = dask.submit(holder.Actor, actor=True, pure=False)  # keeps the actor alive
+    actor = future.result()
+    actor.acquire(*creation).result()
+    return actor.run_and_release(body).result()
+
+
 def travel(dask, api, arrival, options, body):
     """Run `body` where `arrival` says, and return its outcome."""
+    if arrival == "created in an actor":
+        return in_actor(dask, body, holder.create, api, options)
+    if arrival == "actor argument":
+        return in_actor(dask, body, itself, holder.create(api, options))
     if arrival in ("spawn", "forkserver", "created in a task"):
         work = created, api, options, body
     elif arrival == "decorated":

@@ -145,6 +145,21 @@ def decorated(objects, body):
     return run
 
 
+class Actor:
+    """A Dask actor that holds the lock from one method call to the next."""
+
+    def acquire(self, make, *arguments):
+        self.objects, self.block = make(*arguments), contextlib.ExitStack()
+        self.block.enter_context(self.objects.outer)
+
+    def run_and_release(self, body):
+        async def run(seen):
+            with self.block:
+                await body(self.objects, seen)
+
+        return finish(outcome_of(run))
+
+
 async def outcome_of(function):
     """Return what the holder saw, and then the name of its exception."""
     seen = []

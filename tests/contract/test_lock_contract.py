@@ -34,23 +34,27 @@ ROUTES = [
     ("processes", "asyncio", "forkserver"),
     ("processes", "asyncio", "decorated"),
     ("dask", "blocking", "decorated task"),
+    ("dask", "blocking", "actor argument"),
     ("dask", "dask", "in place"),
+    ("dask", "dask", "created in an actor"),
     ("dask", "dask", "task argument"),
     ("dask", "dask-async", "created in a task"),
     ("redirected", "redirected", "created in a task"),
 ]
 
 NO_RLOCK = "integrations/dask.md", "`raftcoord.dask` has no reentrant lock"
+NO_PLUGIN_TTL = (
+    "integrations/dask.md",
+    "The plugin's `session_ttl` does not apply to an object with a namespace",
+)
 # By the holder's function, and the API or arrival.
 EXCLUDED = {
     ("reentry", "dask"): NO_RLOCK,
     ("reentry", "dask-async"): NO_RLOCK,
     ("reentry", "redirected"): NO_RLOCK,
     ("fenced_write", "redirected"): ("reference/dask-behavior.md", "A redirected lock is not fenced"),
-    ("granted_ttl", "decorated task"): (
-        "integrations/dask.md",
-        "The plugin's `session_ttl` does not apply to an object with a namespace",
-    ),
+    ("granted_ttl", "decorated task"): NO_PLUGIN_TTL,
+    ("granted_ttl", "actor argument"): NO_PLUGIN_TTL,
 }
 
 

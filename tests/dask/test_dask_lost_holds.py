@@ -77,6 +77,33 @@ def test_hold_of_an_earlier_run_of_the_same_task_does_not_end_the_retry(
     assert task.result(60) == "item"
 
 
+class Writer:
+    def acquire(self, name):
+        self.lock = Lock(name)
+        self.lock.acquire()
+
+    def take(self, name):
+        try:
+            return Queue(name).get()
+        except SessionLost:
+            return "lost"
+
+
+class Reader(Writer):
+    pass
+
+
+@pytest.mark.parametrize(("kind", "outcome"), [(Writer, "lost"), (Reader, "item")])
+def test_only_actors_of_one_class_share_a_loss(one_thread, end_waiters_session, name, kind, outcome):
+    futures = [one_thread.submit(each, actor=True, pure=False) for each in (Writer, kind)]
+    holder, other = one_thread.gather(futures)
+    holder.acquire(f"{name}-held").result(60)
+    call = other.take(name)
+    end_waiters_session(name)
+    Queue(name).put("item")
+    assert call.result(60) == outcome
+
+
 @pytest.mark.parametrize("make", [lambda name: MultiLock([name]), lambda name: Semaphore(1, name)])
 @pytest.mark.parametrize("method", ["acquire", "__enter__"])
 def test_lost_lease_or_multilock_ends_a_wait_for_another(client, end_waiters_session, name, make, method):
