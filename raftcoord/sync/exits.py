@@ -4,8 +4,7 @@ A worker that was forked, from its parent or from the fork server, skips `atexit
 finalizers in `multiprocessing.util`. Nothing runs after `os._exit` or a fatal signal.
 
 Invariants:
-  1. Handlers run in reverse order of registration, after all non-daemon threads have finished. A handler
-     of `call_last` counts as registered first.
+  1. Handlers run in reverse order of registration, after all non-daemon threads have finished.
   2. `multiprocessing` is used only if it is already imported: importing it is slow, and few applications need
      it.
   3. A handler may run twice (see `raftcoord/__init__.py`).
@@ -40,11 +39,6 @@ def call_at_exit(function: Callable[[], object]) -> None:
     """
     _functions.append(function)
     atexit.register(function)
-
-
-def call_last(function: Callable[[], object]) -> None:
-    """Run `function` at process exit, after the handlers of `call_at_exit`, which close the clients."""
-    _functions.insert(0, function)  # `atexit` reaches it through `run_handlers`
 
 
 def run_before_cluster_ends() -> None:

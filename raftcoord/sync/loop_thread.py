@@ -13,12 +13,16 @@ Invariants:
   5. At interpreter exit, threads that are still waiting for a call end silently.
   6. No call waits for a loop thread that is missing. The loop outlives any attempt of a coroutine to stop it.
      If the loop itself fails, or a waiting thread finds itself in a forked child, the call fails.
+  7. After the last exit handler, the loop thread waits in Python instead of in uvloop. If it wakes after
+     finalization, Python ends it safely, whereas a uvloop callback would crash the process.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import concurrent.futures
+import contextlib
 import functools
 import inspect
 import sys
@@ -47,6 +51,8 @@ _T = TypeVar("_T")
 _R = TypeVar("_R")
 THREAD_FAILED: Final = "raftcoord's background thread failed during the call; see the log"
 _INTERRUPT_S: Final = 0.1  # Windows does not deliver Ctrl-C to a thread that is blocked on a lock
+_EXIT_POLL_S: Final = 0.005
+_EXIT_WAKE_S_MAX: Final = 1.0  # a user coroutine may be blocking the loop
 
 
 class LoopThread(CallLoop):
@@ -109,6 +115,25 @@ class LoopThread(CallLoop):
             _process_state.forget(self)
             self.loop.stop()
         decided.release()
+
+    def start_polling(self) -> None:
+        """Keep the loop from blocking in uvloop (invariant 7). It runs on, for calls from `__del__`."""
+        awake, nap = green.native_lock(), green.native_lock()  # gevent patches `time.sleep`
+        awake.acquire()
+        nap.acquire()
+
+        def start() -> None:
+            awake.release()
+            self._poll(nap)
+
+        with contextlib.suppress(RuntimeError):  # the loop has just closed
+            self.loop.call_soon_threadsafe(start)
+            # On a busy machine, this very wake-up could otherwise come after finalization.
+            awake.acquire(timeout=_EXIT_WAKE_S_MAX)
+
+    def _poll(self, nap: threading.Lock) -> None:
+        nap.acquire(timeout=_EXIT_POLL_S)
+        self.loop.call_soon(self._poll, nap)
 
     def run_callback(self, function: Callable[[], object]) -> None:
         """Schedule a user callback on the callback thread, unless the interpreter is exiting.
@@ -338,6 +363,25 @@ def mark_exiting() -> None:
     """
     forking.notice_fork()
     _process_state.exiting_thread = green.current_thread()
+
+
+class _AfterExitHandlers:
+    """Starts polling when `atexit` drops its arguments, which it does after the last handler.
+
+    No handler can be sure to run last, and polling would slow the calls of later handlers.
+    """
+
+    def __del__(self) -> None:
+        forking.notice_fork()
+        thread = _process_state.threads.get("loop")
+        # A process that only clears its handlers is not exiting. Conversely, `is_exiting` stays false if the
+        # first client starts in a handler that runs after ours.
+        if thread is not None and (is_exiting() or not threading.main_thread().is_alive()):
+            thread.start_polling()
+
+
+if sys.platform != "win32":  # Windows has no uvloop
+    atexit.register(id, _AfterExitHandlers())
 
 
 def submit(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:

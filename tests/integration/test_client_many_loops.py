@@ -111,36 +111,6 @@ def test_atexit_handler_can_call_after_pooled_sessions_close() -> None:
     assert run_script(source) == "1\n2\n"
 
 
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [("", ""), ("atexit.register(lambda: asyncio.run(view()))", ""), ("", "asyncio.run(close())")],
-    ids=["open", "late call", "closed"],
-)
-def test_pool_leaves_no_timer_that_could_fire_after_finalization(before: str, after: str) -> None:
-    source = """
-        import asyncio, atexit, gc, uvloop
-
-        @atexit.register  # before the import, so that it runs last
-        def print_timers():
-            timers = [each for each in gc.get_objects() if type(each) is uvloop.loop.TimerHandle]
-            print([timer for timer in timers if not timer.cancelled()])
-
-        from raftcoord import aio
-
-        async def view():
-            await aio.Variable("visits").add()
-
-        async def close():
-            await view()
-            await aio.get_client().close()
-
-        async def first():  # this loop runs its session itself
-            await aio.get_client().connect()
-            await aio.get_client().core.close()
-        """
-    assert run_script(source, before, "asyncio.run(first())", "asyncio.run(view())", after) == "[]\n"
-
-
 def test_later_event_loops_in_main_thread_share_one_session() -> None:
     script = """
 import asyncio
