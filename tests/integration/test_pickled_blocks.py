@@ -51,10 +51,15 @@ def test_copy_of_the_result_of_acquire_releases_the_lock(client):
 
 
 DECORATED = """
-import sys, cloudpickle, raftcoord.aio
+import functools, sys, cloudpickle, raftcoord.aio
 with raftcoord.Client(sys.argv[1]):
     lock = raftcoord.Lock("decorated")
-    sys.stdout.buffer.write(cloudpickle.dumps(lock.hold(timeout=60)(lambda: lock.locked())))
+
+    def rows():
+        yield lock.locked()
+
+    task = functools.wraps(rows)(lambda: all(rows()))  # the check for a hidden generator travels too
+    sys.stdout.buffer.write(cloudpickle.dumps(lock.hold(timeout=60)(task)))
 """
 LOAD_TWICE = """
 import pickle, sys, cloudpickle
