@@ -164,8 +164,12 @@ class Lock(SyncAcquirableHandle):
 class MultiLock(SyncAcquirableHandle):
     """Acquires several distributed locks atomically: all of them, or any `num_locks` of them.
 
-    Requests cannot deadlock, and two requests for the same name are served in arrival order. A `Lock`, an
-    `RWLock` and a `MultiLock` that share a name exclude each other.
+    Two requests for the same name are served in arrival order. A `Lock`, an `RWLock` and a `MultiLock` that
+    share a name exclude each other.
+
+    A waiting `MultiLock` reserves its free locks, so it deadlocks with a caller that holds one of its locks
+    and then asks for another. Acquire a set of locks either always together, or always one at a time in a
+    fixed order.
 
     Args:
         names: up to 1000 lock names, each a str, int, bytes or a tuple of these. Duplicates are ignored.
