@@ -17,6 +17,8 @@ from typing import Any, Final
 from benchmarks.dask.objects import module_of
 
 MESSAGE_BYTES: Final = 100
+LARGE_MESSAGE_BYTES: Final = 64_000
+LARGE_MESSAGES_MAX: Final = 500  # they fit in a topic's default retention
 GREETING: Final = "hello"
 GREETING_INTERVAL_S: Final = 0.05
 GET_TIMEOUT_S: Final = 60
@@ -38,46 +40,56 @@ def listen(system: str, topic: str, count: int) -> float:
     return time.monotonic()
 
 
-def publish(system: str, topic: str, count: int, subscribers: int) -> float:
+def publish(system: str, topic: str, count: int, size_bytes: int, subscribers: int) -> float:
     """Wait for all subscribers, publish `count` messages, and return the time at which publishing started."""
     objects = module_of(system)
     publisher, ready = objects.Pub(topic), objects.Queue(topic)
     while ready.qsize() < subscribers:
         publisher.put(GREETING)
         time.sleep(GREETING_INTERVAL_S)
-    messages = [f"{number} ".ljust(MESSAGE_BYTES, "x") for number in range(count)]
+    messages = [f"{number} ".ljust(size_bytes, "x") for number in range(count)]
     began = time.monotonic()
     for message in messages:
         publisher.put(message)
     return began
 
 
-def per_second(client: Any, system: str, *, topic: str, count: int, subscribers: int, in_task: bool) -> float:
+def per_second(
+    client: Any, system: str, *, topic: str, count: int, size_bytes: int, subscribers: int, in_task: bool
+) -> float:
     """Return the throughput, in messages per second, from one publisher to all subscribers."""
     listening = [
         client.submit(listen, system, topic, count, workers=[SUBSCRIBER], pure=False)
         for _ in range(subscribers)
     ]
     if in_task:
-        task = client.submit(publish, system, topic, count, subscribers, workers=[PUBLISHER], pure=False)
+        task = client.submit(
+            publish, system, topic, count, size_bytes, subscribers, workers=[PUBLISHER], pure=False
+        )
         began = task.result()
     else:
-        began = publish(system, topic, count, subscribers)
+        began = publish(system, topic, count, size_bytes, subscribers)
     return float(count / (max(client.gather(listening)) - began))
 
 
 def measure(client: Any, system: str, count: int) -> dict[str, list[float]]:
-    """Return the throughput with 1 and 10 subscribers, publishing from a client and from a task."""
+    """Return the throughput of each load. `count` is the number of small messages."""
+    loads = [
+        ("100 B", MESSAGE_BYTES, count, subscribers, in_task)
+        for subscribers, in_task in itertools.product((1, 10), (False, True))
+    ]
+    loads.append(("64 kB", LARGE_MESSAGE_BYTES, min(count, LARGE_MESSAGES_MAX), 1, True))
     return {
-        f"Pub to {subscribers} Sub, {'task' if in_task else 'client'}": [
+        f"{size}, {'task' if in_task else 'client'} to {subscribers} task{'s' * (subscribers > 1)}": [
             per_second(
                 client,
                 system,
-                topic=f"topic-{subscribers}-{in_task}",
-                count=count,
+                topic=f"topic-{number}",
+                count=messages,
+                size_bytes=size_bytes,
                 subscribers=subscribers,
                 in_task=in_task,
             )
         ]
-        for subscribers, in_task in itertools.product((1, 10), (False, True))
+        for number, (size, size_bytes, messages, subscribers, in_task) in enumerate(loads)
     }

@@ -19,6 +19,7 @@ from typing import Final
 from benchmarks.harness.figures import Load, percentile
 from benchmarks.harness.generator import PROCESS_TIMEOUT_S, Job
 from benchmarks.harness.host import reaped_cpu_s
+from benchmarks.systems.etcd import key_for
 from benchmarks.systems.protobuf import encode
 
 METHODS: Final = {"set": "Put", "get": "Range"}
@@ -84,7 +85,7 @@ class H2load:
         self._process: subprocess.Popen[str] | None = None
 
     def wait_ready(self) -> None:
-        key, value = self._job.key_prefix.encode(), b"x" * self._job.value_bytes
+        key, value = key_for(self._job.user, self._job.key_prefix), b"x" * self._job.value_bytes
         message = encode({1: key, 2: value} if self._job.measure == "set" else {1: key})
         (self._path / "body").write_bytes(len(message).to_bytes(_PREFIX_BYTES) + message)
         self._response_bytes = _PREFIX_BYTES + len(asyncio.run(self._first_response(key, value)))
@@ -93,7 +94,7 @@ class H2load:
         """Create the key and make the call once. Later responses are no shorter, since revisions grow."""
         from benchmarks.systems.etcd_wire import EtcdConnection
 
-        connection = EtcdConnection(self._leader)
+        connection = EtcdConnection(self._leader, self._job.user)
         try:
             written = await connection.set(key, value)
             return written if self._job.measure == "set" else await connection.get(key)
@@ -102,11 +103,13 @@ class H2load:
 
     def start(self) -> None:
         job = self._job
-        url = f"http://{self._leader}/etcdserverpb.KV/{METHODS[job.measure]}"
+        scheme = "https" if job.user else "http"
+        url = f"{scheme}://{self._leader}/etcdserverpb.KV/{METHODS[job.measure]}"
         options = (
             f"--max-concurrent-streams={job.in_flight}",
             "--header=content-type: application/grpc",
             "--header=te: trailers",
+            *([f"--header=token: {job.user.secret}"] if job.user else []),
         )
         self._process = start(url, self._path, job.connections, job.warmup_s, job.seconds, options)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 from typing import Final
 
 from benchmarks.systems.system import NotifyingDriver
@@ -52,10 +53,11 @@ class NotificationProbe:
 
     async def begin(self) -> None:
         """Wait until all listeners are receiving."""
-        while True:
+        for attempt in itertools.count(1):  # on a slow machine, one step can outlast the first wait
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FIRST_WAIT_S):
-                    return await self.notify()
+                async with asyncio.timeout(attempt * FIRST_WAIT_S):
+                    await self.notify()
+                    return
 
     async def notify(self) -> None:
         """Send the next number and wait for all listeners. Raises RuntimeError if a listener has failed."""

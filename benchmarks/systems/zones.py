@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
 from raftcoord.protocol.addresses import parse_address
@@ -26,6 +26,20 @@ PINGS: Final = 41
 DISTANCE: Final = Path(__file__).parents[1] / "harness" / "distance.py"
 
 Addresses: TypeAlias = Sequence[str]
+
+
+class Credentials(NamedTuple):
+    """Access to a cluster in the production configuration.
+
+    Attributes:
+        cert: the path of the servers' certificate, which is also their CA.
+        secret: a token, password or cluster secret; "" for an unauthenticated client.
+        key: the path of the certificate's private key, which only the administrator has.
+    """
+
+    cert: str
+    secret: str
+    key: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +65,7 @@ class Zones:
         distance_pids: the process ids of the delay proxy.
         round_trip_ms: the round-trip time between zones, measured before the servers started.
         leader_pid: returns the current leader's process id.
+        user: the clients' credentials in the production configuration, else None.
     """
 
     address: str
@@ -58,6 +73,7 @@ class Zones:
     distance_pids: list[int]
     round_trip_ms: float
     leader_pid: Callable[[], int]
+    user: Credentials | None = None
 
 
 def addresses(count: int) -> list[str]:

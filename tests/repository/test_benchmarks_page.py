@@ -67,7 +67,17 @@ def text_of(pages: Sequence[Path]) -> str:
 
 
 def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
-    sections = ("failover", "http", "calls", "growth", "noisy-neighbor")
+    sections = (
+        "production",
+        "pubsub",
+        "fanout",
+        "topics",
+        "failover",
+        "http",
+        "calls",
+        "growth",
+        "noisy-neighbor",
+    )
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
         for each in sections
@@ -191,7 +201,7 @@ def test_zone_benchmark_runs_failover_last_on_each_cluster() -> None:
 
 @pytest.mark.parametrize(("watchers", "runs"), [(100, True), (1000, False)])
 def test_benchmark_watchers_count_against_connection_limit_of_system(watchers: int, runs: bool) -> None:
-    _, fanout = client_cases(read_bytes=1, watchers=watchers)
+    *_, fanout = client_cases(read_bytes=1, watchers=watchers)
     assert side_by_side.can_run(ZOOKEEPER, fanout) is runs
 
 
