@@ -31,9 +31,16 @@ from unittest import mock
 
 import uvloop
 
+from benchmarks.systems.production import PREFIX, USER, make_admin_credentials
+from benchmarks.systems.raftcoord_replicas import production_settings
 from raftcoord import aio
+from raftcoord.protocol.authorization import AddToken
+from raftcoord.protocol.permissions import Permissions
+from raftcoord.protocol.tokens import SECRET_BYTES, Sealer, Token
 from raftcoord.runtime import LoopNetwork, Runtime
 from raftcoord.runtime.network import ProtocolFactory
+from raftcoord.runtime.tls import Certificate, client_context
+from raftcoord.runtime.tls_transport import TlsTransport
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
 
@@ -140,12 +147,18 @@ class _Loop(uvloop.Loop):
 class _Listener:
     """Accepts one end of each socket pair on the event loop that listens."""
 
-    def __init__(self, factory: ProtocolFactory) -> None:
+    def __init__(self, factory: ProtocolFactory, certificate: Certificate | None) -> None:
+        self._certificate = certificate
         self._factory, self._loop = factory, asyncio.get_running_loop()
         self._accepts: list[asyncio.Task[Any]] = []
 
-    def accept(self, connection: socket.socket) -> None:
-        accepting = self._loop.connect_accepted_socket(self._factory, connection)
+    def _make_tls_protocol(self) -> TlsTransport:
+        assert self._certificate is not None
+        return TlsTransport(self._factory(), self._certificate.server_context())
+
+    def accept(self, connection: socket.socket, *, tls: bool) -> None:
+        factory = self._make_tls_protocol if tls else self._factory
+        accepting = self._loop.connect_accepted_socket(factory, connection)
         self._accepts.append(self._loop.create_task(accepting))
 
     def close(self) -> None:
@@ -158,22 +171,50 @@ class _SocketPairs(LoopNetwork):
     def __init__(self) -> None:
         self._listeners: dict[int, _Listener] = {}
 
-    async def listen(self, factory: ProtocolFactory, host: str, port: int, *_: Any, **__: Any) -> Any:
-        self._listeners[port] = _Listener(factory)
+    async def listen(
+        self,
+        factory: ProtocolFactory,
+        host: str,
+        port: int,
+        certificate: Certificate | None = None,
+        *_: Any,
+        **__: Any,
+    ) -> Any:
+        self._listeners[port] = _Listener(factory, certificate)
         return self._listeners[port]
 
-    async def connect(self, factory: ProtocolFactory, host: str, port: int, **_: Any) -> tuple[Any, Any]:
+    async def connect(
+        self,
+        factory: ProtocolFactory,
+        host: str,
+        port: int,
+        *,
+        tls: bool = False,
+        certificate: Certificate | None = None,
+        **_: Any,
+    ) -> tuple[Any, Any]:
         if port not in self._listeners:
             raise ConnectionRefusedError
         near, far = socket.socketpair()
-        self._listeners[port].accept(far)
-        return await asyncio.get_running_loop().create_unix_connection(factory, sock=near)
+        self._listeners[port].accept(far, tls=tls)
+        loop = asyncio.get_running_loop()
+        if not tls:
+            return await loop.create_unix_connection(factory, sock=near)
+        protocol = factory()
+        context = certificate.client_context() if certificate else client_context()
+        transport = TlsTransport(protocol, context, host)
+        await loop.create_unix_connection(lambda: transport, sock=near)
+        await transport.wait_for_handshake()
+        return transport, protocol
 
 
 class Lockstep:
     """A cluster and its clients. Create it with `with_cluster`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_production: bool) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self._admin = make_admin_credentials(folder) if is_production else None
+        self._client_options: dict[str, Any] = {}
         self.clock = _Clock()
         self._network, self._rng = _SocketPairs(), _Rng(0)
         self._client_loop = _Loop(self.clock)
@@ -185,12 +226,14 @@ class Lockstep:
         return Runtime(clock=self.clock, rng=self._rng, network=self._network)
 
     def _make_replica(self, name: str, folder: Path) -> ReplicaServer:
+        settings: dict[str, Any] = production_settings(self._admin) if self._admin else {}
         config = ServerConfig(
             name=name,
             data_dir=str(folder / name),
             listen=f"127.0.0.1:{_CLIENT_PORTS[name]}",
             peers={peer: f"127.0.0.1:{port + 1}" for peer, port in _CLIENT_PORTS.items()},
             ops_listen="",
+            **settings,
         )
         return ReplicaServer(config, self._make_runtime())
 
@@ -202,7 +245,19 @@ class Lockstep:
         self._loops[1:] = sorted(
             self._replicas, key=lambda loop: not self._replicas[loop].frontend.is_serving
         )
+        if self._admin:
+            self._add_user(self._admin.secret)
         self.run(asyncio.sleep(_SETTLE_S))
+
+    def _add_user(self, secret: str) -> None:
+        """Replace the first client by one that has a prefix token and a namespace, as later clients will."""
+        self.run(self._clients.pop().close())
+        token, leader = Token(USER, self._rng.token(SECRET_BYTES)), self._loops[1]
+        seals = Sealer([secret.encode()]).seal(USER, token.secret)
+        operation = AddToken(USER, Permissions((), (f"{PREFIX}/",), False), seals)
+        self._run_on(leader, self._replicas[leader].frontend.proposer.apply(operation))
+        self._client_options = {"token": token.text, "namespace": PREFIX}
+        self.clients(1)
 
     def stop(self) -> None:
         """Close the clients, the replicas and their event loops."""
@@ -216,7 +271,7 @@ class Lockstep:
         """Return `count` connected clients."""
         addresses = [replica.config.listen for replica in self._replicas.values()]
         new = [
-            aio.Client(addresses, set_as_default=False, runtime=self._make_runtime())
+            aio.Client(addresses, set_as_default=False, runtime=self._make_runtime(), **self._client_options)
             for _ in range(len(self._clients), count)
         ]
         self._clients += new
@@ -268,14 +323,15 @@ class Lockstep:
         raise TimeoutError(f"{task} has not finished after {_ROUNDS_MAX} iterations of each event loop")
 
 
-def with_cluster(folder: Path, work: Callable[[Lockstep], _T]) -> _T:
+def with_cluster(folder: Path, work: Callable[[Lockstep], _T], *, is_production: bool = False) -> _T:
     """Call `work` with a cluster that has its data in `folder`, and return the result.
 
-    Meanwhile, the process's wall clock is virtual, and warnings are not logged.
+    Meanwhile, the process's wall clock is virtual, and warnings are not logged. With `is_production`, all
+    connections use TLS, and clients have a prefix token and a namespace.
     """
 
     def run() -> _T:
-        cluster = Lockstep(folder)
+        cluster = Lockstep(folder, is_production=is_production)
         with mock.patch("time.time_ns", cluster.clock.wall_ns):
             cluster.start()
             try:

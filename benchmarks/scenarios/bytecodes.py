@@ -11,10 +11,14 @@ run. `bytecodes.json` records them per Python version, and a test fails if a cou
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+import types
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -30,6 +34,9 @@ VALUE: Final = b"x" * 256
 BATCH_CLIENTS: Final = 100
 LONE_CALLS: Final = 10
 BATCHED_CALLS: Final = 2  # per client
+PRODUCTION_LOAD: Final = "token-set"  # with TLS, a prefix token and a namespace
+VECTOR_FLOATS: Final = 1536
+_WAIT_ITERATIONS: Final = 12  # enough for a request to start waiting on the leader
 
 Call: TypeAlias = Callable[[], Awaitable[object]]
 Counts: TypeAlias = dict[str, dict[str, int]]  # bytecodes per call, by load and role
@@ -66,6 +73,54 @@ async def _claim(client: aio.Client) -> Call:
     return claim_and_ack
 
 
+@types.coroutine
+def _let_request_wait() -> Generator[None, None, None]:
+    """Yield to the event loop. The bytecodes of `asyncio.sleep` would be counted."""
+    yield from [None] * _WAIT_ITERATIONS
+
+
+async def _deliver(send: Call, receive: Call) -> None:
+    """Send one value to a receiver that is already waiting."""
+
+    async def send_later() -> None:
+        await _let_request_wait()
+        await send()
+
+    sending = asyncio.get_running_loop().create_task(send_later())
+    await receive()
+    await sending
+
+
+async def _subscribe(client: aio.Client) -> Call:
+    pub, sub = aio.Pub("topic", client=client), await aio.Sub("topic", client=client)
+    return partial(_deliver, partial(pub.put, VALUE), sub.get)
+
+
+async def _watch(client: aio.Client) -> Call:
+    variable = aio.Variable("variable", client=client)
+    await variable.set(VALUE)
+    changes = aiter(variable.watch())
+    await anext(changes)
+    return partial(_deliver, partial(variable.set, VALUE), changes.__anext__)
+
+
+@dataclass
+class _Vector:
+    id: int
+    values: list[float]
+
+
+async def _typed(client: aio.Client) -> Call:
+    variable = aio.Variable("variable", client=client, type=_Vector)
+    vector = _Vector(1, [number / 7 for number in range(VECTOR_FLOATS)])
+
+    async def set_and_get() -> None:
+        await variable.set(vector)
+        await variable.get()
+
+    return set_and_get
+
+
 # For each load: the function that prepares a client's call, and the number of clients.
 LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
     "set": (_set, 1),
@@ -74,6 +129,10 @@ LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
     "claim": (_claim, 1),
     "batched-set": (_set, BATCH_CLIENTS),
     "batched-get": (_get, BATCH_CLIENTS),
+    "subscribe": (_subscribe, 1),
+    "watch": (_watch, 1),
+    "typed": (_typed, 1),
+    PRODUCTION_LOAD: (_set, 1),
 }
 
 
@@ -103,8 +162,11 @@ def _per_call(profile: Profile, call_count: int) -> dict[str, float]:
 
 
 def count(loads: Iterable[str], folder: Path, *, prints_profile: bool = False) -> Counts:
-    """Run the loads on a new cluster in `folder`, and return their counts."""
-    profiles = with_cluster(folder, lambda cluster: {load: _profile(cluster, load) for load in loads})
+    """Run each load on a new cluster under `folder`, and return the counts."""
+    profiles = {
+        load: with_cluster(folder / load, partial(_profile, load=load), is_production=load == PRODUCTION_LOAD)
+        for load in loads
+    }
     counts: Counts = {load: {} for load in profiles}
     for load, roles in profiles.items():
         for role, profile in roles.items():

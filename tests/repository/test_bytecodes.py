@@ -50,6 +50,10 @@ def test_bytecode_limit_rejects_wasteful_leader() -> None:
     assert result.stderr.startswith("set: the leader runs ")
 
 
+def test_bytecode_record_has_every_load_for_every_python() -> None:
+    assert {tuple(counts) for counts in bytecodes.read_record().values()} == {tuple(bytecodes.LOADS)}
+
+
 @pytest.mark.parametrize(("runs", "is_rejected"), [(900, False), (1030, False), (1031, True)])
 def test_bytecode_limit_allows_three_percent(runs: int, is_rejected: bool) -> None:
     found = list(bytecodes.regressions({"get": {"client": runs}}, {"get": {"client": 1000}}))
