@@ -176,21 +176,24 @@ def main() -> None:
     parser.add_argument(
         "--json", type=Path, help="result file (default: benchmarks/results/celery-TIME.json)"
     )
+    parser.add_argument("--alone", action="store_true", help="measure only raftcoord")
     options = parser.parse_args()
     if options.rounds < 1 or options.tasks < 2:
         parser.error("--rounds must be at least 1, and --tasks at least 2")
-    if (redis_version := REDIS.version()) is None:
+    if (redis_version := REDIS.version()) is None and not options.alone:
         parser.error(f"Redis is not installed. To install it: {REDIS.package}")
     folder = options.data_dir.resolve()  # the servers have another cwd
     folder.mkdir(parents=True, exist_ok=True)
     if file_system(folder) == "tmpfs":
         parser.error(f"{folder} is on tmpfs, where fsync is free. Choose a real disk with --data-dir.")
-    rounds: dict[str, list[Results]] = {name: [] for name in BROKERS}
+    rounds: dict[str, list[Results]] = {name: [] for name in ([OWN] if options.alone else BROKERS)}
     for number in range(options.rounds):
-        for name in reversed(BROKERS) if number % 2 else BROKERS:
+        for name in reversed(rounds) if number % 2 else rounds:
             print(f"round {number + 1} of {options.rounds}: {name}", flush=True)
             rounds[name].append(_round(name, folder, options.tasks))
-    figures, systems = figures_of(rounds), [f"Celery {celery.__version__}", f"Redis {redis_version}"]
+    figures, systems = figures_of(rounds), [f"Celery {celery.__version__}"]
+    if not options.alone:
+        systems.append(f"Redis {redis_version}")
     print(report.text(figures, ", ".join(systems)))
     report.save_and_announce(figures, SECTION, folder, options.json, systems=systems)
 
