@@ -37,6 +37,7 @@ def all_done() -> bool:
 def test_no_order_is_lost(raftcoord_chaos: Any) -> None:
     Queue("orders").put_many(ORDERS)
     raftcoord_chaos.run(worker, worker, until=all_done)
+    assert all_done()
 
 
 if __name__ == "__main__":

@@ -103,6 +103,12 @@ def raftcoord_env(
 @pytest.fixture
 def raftcoord_chaos() -> Chaos:
     """Runs application code on simulated replicas with injected faults. The test runs many times."""
+    if _ONE_RUN not in sys.modules:  # importing it would make later tests take this for a test interpreter
+        pytest.fail(
+            f"{_CHAOS} cannot be requested once the test has started, because the whole test must run in the "
+            f'simulation: add it to the test\'s arguments, or use @pytest.mark.usefixtures("{_CHAOS}")',
+            pytrace=False,
+        )
     from raftcoord.testing.chaos.one_run import current_chaos
 
     return current_chaos()

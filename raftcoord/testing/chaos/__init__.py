@@ -9,6 +9,7 @@ A *worker* is one of the application's functions, running as a simulated process
     checked_replica        replicas with Raft safety checks
     run                    the fixture object: starts workers and waits for them
     program                a supervised worker on a simulated host
+    crash_loop             tells a crash loop from a slow recovery
     shared_clients         per-process state for clients that workers share through a module
     table                  a simulated database
     points, calls          injection points: client calls, sleeps and mock calls

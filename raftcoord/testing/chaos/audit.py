@@ -14,6 +14,7 @@ from typing import Final
 
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.testing.world.stdlib_patches import NotSimulated
+from raftcoord.testing.world.threads import Interrupted
 
 _SETTLED: Final = re.compile(r"after (queue .*): (ack|nack)")
 _MAY_ACKNOWLEDGE: Final = ("after transaction", "after pipeline")
@@ -44,7 +45,7 @@ class Audit:
 
     def note_uncaught(self, role: str, what: str, error: BaseException, *, has_faults: bool) -> None:
         """Record an exception that ended a worker's thread or task, but not the worker."""
-        if not (has_faults and isinstance(error, RaftcoordError)):
+        if not (has_faults and is_raftcoord_error(error)):
             self.warnings.append(
                 f"a {what} of {role} ended with {_describe(error)}, which does not fail the test: wait for "
                 f"the {what}'s result in the worker"
@@ -53,6 +54,19 @@ class Audit:
     def note_crash(self, role: str, error: BaseException) -> None:
         """Record that a worker is restarted although no fault was injected."""
         self.warnings.append(f"{role} crashed with {_describe(error)} without any fault, and was restarted")
+
+    def note_unmet_until(self, error: BaseException | None = None) -> None:
+        """Record that the last call of `until` returned false, or ended with `error`."""
+        detail = ""
+        if isinstance(error, Interrupted):
+            detail = " (its last call did not return)"
+        elif error is not None:
+            detail = f" (its last call raised {_describe(error)})"
+        self.warnings.append(
+            f"all workers returned while `until=` was still false{detail}, which does not fail the test: "
+            "assert the condition after `run`. If `until=` only stops the workers, add "
+            '@pytest.mark.filterwarnings("ignore:all workers returned")'
+        )
 
     def note_probe(self, error: NotSimulated) -> None:
         """Record a refused call during an import. Libraries probe the system there, and expect failures."""
@@ -117,6 +131,13 @@ class Audit:
         if self._expects_faults and not has_faults:
             doubts.append("no run injected a fault: use more seeds, or add 'kill' or 'pause' to `kinds=`")
         return doubts
+
+
+def is_raftcoord_error(error: BaseException) -> bool:
+    """Whether an error is a raftcoord error, or an exception group of only such errors."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_raftcoord_error, error.exceptions))
+    return isinstance(error, RaftcoordError)
 
 
 def is_import(error: BaseException) -> bool:

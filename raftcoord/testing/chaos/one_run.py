@@ -10,10 +10,12 @@ from typing import Any, Final
 
 import msgspec
 import pytest
+from _pytest.config import apply_warning_filters
 from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.chaos.calls import watch_calls
 from raftcoord.testing.chaos.checked_replica import CheckedReplica
+from raftcoord.testing.chaos.crash_loop import watch_jobs
 from raftcoord.testing.chaos.messages import REPLICAS, Outcome, Task, uses_former_name
 from raftcoord.testing.chaos.points import watch_application
 from raftcoord.testing.chaos.program import ProgramHost
@@ -74,6 +76,7 @@ def run_item(item: Any, task: Task) -> Outcome:
     chaos = Chaos(world, timeline, task, waits_for_recovery=not uses_former_name(item))
     _current[:] = [chaos]
     watch_calls(chaos.on_point, chaos.on_response)
+    watch_jobs(chaos.on_finished_job)
     watch_application(chaos.on_point, chaos.log_event)
     stdlib_patches.on_refusal[:] = [chaos.on_refusal]
     threads.on_uncaught[:] = [chaos.on_uncaught]
@@ -92,12 +95,37 @@ def run_item(item: Any, task: Task) -> Outcome:
     )
 
 
+class _FailedSubtests:
+    """A pytest plugin that collects the reports of failed subtests, which `runtestprotocol` omits."""
+
+    def __init__(self) -> None:
+        self.reports: list[pytest.TestReport] = []
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:  # a skipped subtest must not skip the test
+            self.reports.append(report)
+
+
+def _run_phases(item: pytest.Item) -> list[pytest.TestReport]:
+    """Run a test's setup, call and teardown with its warning filters, and return the reports."""
+    config, subtests = item.config, _FailedSubtests()
+    config.pluginmanager.register(subtests)
+    if config.pluginmanager.has_plugin("warnings"):
+        # Early pytest 8 has not applied the configured filters. On free-threaded Python, it has applied them
+        # to a context that simulated threads do not inherit.
+        apply_warning_filters(config.getini("filterwarnings"), config.getoption("pythonwarnings") or ())
+        for mark in item.iter_markers("filterwarnings"):
+            apply_warning_filters(mark.args, ())
+    reports = runtestprotocol(item, log=False, nextitem=None)
+    return subtests.reports + reports
+
+
 def _run_test(item: Any, world: World[ReplicaHost], chaos: Chaos, timeline: Timeline) -> Outcome:
     reports: list[pytest.TestReport] = []
     test = ProgramHost(
         world,
         "the test",
-        lambda: reports.extend(runtestprotocol(item, log=False, nextitem=None)),
+        lambda: reports.extend(_run_phases(item)),
         number=0,
         log_event=chaos.log_event,
         on_end=lambda: None,
@@ -133,7 +161,7 @@ def _hang_outcome(test: ProgramHost, timeline: Timeline) -> Outcome:
 
 
 def _outcome_from_reports(reports: list[pytest.TestReport], timeline: Timeline) -> Outcome:
-    for report in reports:
+    for report in sorted(reports, key=lambda report: not report.failed):  # teardown can fail after a skip
         if report.skipped:
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longreprtext
             return Outcome(failure=reason.removeprefix("Skipped: "), kind="skipped")
@@ -142,8 +170,9 @@ def _outcome_from_reports(reports: list[pytest.TestReport], timeline: Timeline) 
             message = getattr(crash, "message", report.longreprtext)
             if message.startswith("assert "):  # the values in the message change during shrinking
                 message = "AssertionError"
+            subtest = f"In subtest {report.head_line}:\n" if hasattr(report, "context") else ""
             return Outcome(
-                failure=report.longreprtext,
+                failure=subtest + (report.longreprtext or "Failed"),  # an empty text would count as a pass
                 kind=message.partition(":")[0].partition("\n")[0],
                 lines=timeline.as_data(),
                 output=report.capstdout + report.capstderr,

@@ -28,6 +28,7 @@ _OPTION_OVERRIDES: Final[dict[str, Any]] = {
     "setuponly": False,
     "setupshow": False,
     "xmlpath": None,
+    "basetemp": None,  # each run would empty it; `seeds.Interpreter` puts the runs' directories inside it
     "runxfail": True,  # the parent pytest evaluates xfail
     "numprocesses": None,
     "dist": "no",

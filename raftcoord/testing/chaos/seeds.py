@@ -47,6 +47,9 @@ class Interpreter:
         arguments = [str(argument) for argument in item.config.invocation_params.args]
         self._spec = InterpreterSpec(arguments, "::".join([path, *names]))
         self._directory = item.config.invocation_params.dir
+        self._environment = {"PYTHONHASHSEED": "0"}
+        if item.config.option.basetemp and (factory := getattr(item.config, "_tmp_path_factory", None)):
+            self._environment["PYTEST_DEBUG_TEMPROOT"] = str(factory.getbasetemp())
         self._process: subprocess.Popen[bytes] | None = None
         self._is_stopped = False
 
@@ -55,7 +58,7 @@ class Interpreter:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "raftcoord.testing.chaos.interpreter"],
             cwd=self._directory,
-            env={**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"},
+            env={**os.environ, "PYTHONPATH": paths, **self._environment},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )

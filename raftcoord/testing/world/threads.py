@@ -18,7 +18,8 @@ import types
 from _thread import allocate_lock, get_ident, start_new_thread
 from asyncio import events
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from raftcoord.testing.world.process import Process, ProcessLoop
@@ -30,6 +31,7 @@ class ThreadGate:
     def __init__(self, process: Process) -> None:
         self.process = process
         self._waits_for: object = self  # until the thread is first resumed
+        self._interrupt: BaseException | None = None
         self._thread_may_run, self._world_may_run = allocate_lock(), allocate_lock()
         self._thread_may_run.acquire()
         self._world_may_run.acquire()
@@ -39,6 +41,14 @@ class ThreadGate:
         self._waits_for = end
         self._world_may_run.release()
         self._thread_may_run.acquire()
+        interrupt, self._interrupt = self._interrupt, None
+        if interrupt is not None:
+            raise interrupt
+
+    def interrupt(self, error: BaseException) -> None:
+        """From the world: raise `error` where the thread is waiting, as a signal handler would."""
+        self._interrupt = error
+        self.resume(self._waits_for)
 
     def resume(self, end: object) -> None:
         """From the world: if the thread is still waiting for `end`, run it until it blocks again."""
@@ -142,6 +152,27 @@ def sleep(seconds: float) -> None:
         process.clock.elapsed_s += seconds
     else:
         pause(seconds)
+
+
+class Interrupted(BaseException):
+    """A thread has exceeded its `time_limit`."""
+
+
+@contextmanager
+def time_limit(limit_s: float) -> Iterator[None]:
+    """Raise `Interrupted` in the block after `limit_s`, and again whenever its cleanup takes that long."""
+    gate = _gates[get_ident()]
+
+    def expire() -> None:
+        nonlocal timer
+        timer = gate.process.loop.call_later(limit_s, expire)
+        gate.interrupt(Interrupted())
+
+    timer = gate.process.loop.call_later(limit_s, expire)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class _LockState:
