@@ -35,6 +35,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "install ": "`runbook.Host` sets up each host's directories, configuration and service",
     "systemctl enable ": "`runbook.Host` starts the service",
     "systemctl disable ": "simulated hosts never start the service automatically",
+    "systemctl daemon-reload": "`test_systemd_service.py` runs it",
     "docker ": "`make test-containers` runs the Docker guide",
     "kubectl ": "`test_pods.py` runs it, in `make package`",
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
