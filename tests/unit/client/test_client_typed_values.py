@@ -151,6 +151,7 @@ Other = namedtuple("Other", "a")
         (int, "5", "has type=int: Expected `int`, got `str`"),
         (int, True, "Expected `int`, got `bool`"),
         (int, None, "Expected `int`, got `null`"),
+        (list[float], [0.5, 2**53 + 1], "would be read back as"),
         (Part, {"id": 1}, "type=Part: Expected `uuid`, got `int`"),
         (Color, "red", "'red' would be read back as <Color.RED: 'red'>"),
         (list[int], (1, 2), r"\(1, 2\) would be read back as \[1, 2\]"),
