@@ -64,6 +64,11 @@ class Deadline:
             raise self._no_answer()
         return left_s
 
+    def restart_grace(self) -> None:
+        """If the deadline has passed, start its grace period now: the delay so far was not an outage."""
+        if self._at is not None:
+            self._at = max(self._at, self._now())
+
     async def bound(self, work: Awaitable[_T]) -> _T:
         """Await `work`. At the end of the grace period, cancel it and raise NoAnswer.
 

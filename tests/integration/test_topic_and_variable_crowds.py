@@ -8,7 +8,6 @@ import resource
 
 import pytest
 from aiohttp import ClientSession, TCPConnector, web
-from aiohttp.test_utils import RawTestServer
 
 from raftcoord import LocalCluster, aio
 
@@ -45,12 +44,13 @@ async def serve_through_failovers(cluster, stream):
 
     async with (
         aio.Client(cluster.address, session_ttl=60, timeout=60),
-        RawTestServer(forward) as server,
+        await asyncio.get_running_loop().create_server(web.Server(forward), "127.0.0.1", 0) as server,
         ClientSession(connector=TCPConnector(limit=0)) as browser,
     ):
         write = aio.Pub("news").put if stream is subscribe else aio.Variable("news").set
         await write(0)
-        sockets = [await browser.ws_connect(server.make_url(f"/?number={n}")) for n in range(SOCKETS)]
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        sockets = [await browser.ws_connect(f"{url}/?number={n}") for n in range(SOCKETS)]
         received = asyncio.gather(*map(receive, sockets))
         for value in range(1, LAST + 1):
             if value % 13:

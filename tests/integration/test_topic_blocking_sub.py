@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from raftcoord import CallTimeout, Lock, Pub, Sub
-from raftcoord.protocol import values
+from raftcoord.client.timeouts import CANCEL_GRACE_S
+from tests.support import interrupting
 from tests.support.interrupting import everywhere
 from tests.support.scripts import run_script
 
@@ -20,6 +26,14 @@ from tests.support.scripts import run_script
 @pytest.fixture
 def pub(client):
     return Pub(uuid.uuid4().hex, client)
+
+
+@pytest.fixture
+def no_gc():
+    """Python ignores an interrupt that strikes a finalizer, which a collection could run anywhere."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 def drain(sub):
@@ -67,6 +81,7 @@ def test_threads_receive_and_validate_each_message_once(client, pub):
     assert sorted(itertools.chain(*shares)) == sorted(validated) == list(range(2000))
 
 
+@pytest.mark.usefixtures("no_gc")
 @pytest.mark.parametrize("kind", [None, list[int]])
 def test_interrupted_get_of_prefetched_message_consumes_nothing(client, pub, kind):
     offsets, sub = pub.put_many([[0], [1], [2]]), Sub(pub.name, "start", client, type=kind)
@@ -75,21 +90,36 @@ def test_interrupted_get_of_prefetched_message_consumes_nothing(client, pub, kin
     assert seen + drain(sub) == [[0], [2]]  # the last attempt was not interrupted
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, RuntimeError, ValueError, IndexError, TimeoutError])
-def test_exception_of_signal_handler_is_not_taken_for_an_invalid_message(client, pub, error):
-    def interrupt(frame, *_):
-        if frame.f_code is values._decode.__code__:
-            raise error("from a signal handler")  # which also ends the tracing
-
-    pub.put_many(["a", "b"])
-    sub, previous = Sub(pub.name, "start", client, skip_invalid=True), sys.gettrace()
-    sys.settrace(interrupt)
-    try:
-        with pytest.raises(error, match=r"^from a signal handler$"):
+@pytest.mark.usefixtures("no_gc")
+@pytest.mark.parametrize("error", [RuntimeError, ValueError, IndexError, KeyError, TimeoutError])
+def test_exception_of_signal_handler_is_not_taken_for_an_invalid_message(client, pub, error, monkeypatch):
+    def get():
+        try:
+            raise LookupError("the caller is handling another exception")
+        except LookupError:
             sub.get(timeout=0)
-    finally:
-        sys.settrace(previous)
-    assert drain(sub) == ["a", "b"]
+
+    monkeypatch.setattr(interrupting, "Interrupt", type("Interrupt", (error,), {}))
+    message = {
+        "at": datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")),
+        "ids": (uuid.uuid4(), Decimal(1)),
+    }
+    offsets, sub = pub.put_many([message] * 2), Sub(pub.name, "start", client, skip_invalid=True)
+    assert sub.get() == message
+    assert {(bool(where), sub.offset) for where in everywhere(get, "Sub._take")} == {(True, offsets[1])}
+
+
+def test_thread_that_loses_a_message_to_another_reports_no_outage(client, pub, monkeypatch):
+    def fill_and_lose(fill):
+        monkeypatch.undo()
+        client.run(fill)
+        assert sub.get() == "only"
+        time.sleep(CANCEL_GRACE_S + 0.01)  # the winner holds the GIL, or blocks gevent's hub
+
+    sub = Sub(pub.name, pub.put("only"), client)
+    monkeypatch.setattr(client, "run", fill_and_lose)
+    with pytest.raises(CallTimeout, match="no new message"):
+        sub.get(timeout=0.01)
 
 
 def test_skipping_invalid_messages_ends_at_the_timeout(client, pub):

@@ -14,7 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
@@ -30,13 +30,13 @@ POLL_CALLERS_MAX: Final = 1000  # further callers start another poll: leaving a 
 _EXPIRING_S: Final = 0.001
 
 _Poll: TypeAlias = "asyncio.Future[Any]"
-Send: TypeAlias = Callable[[Operation[Any], float | None], Awaitable[Any]]
+Send: TypeAlias = Callable[[Operation[Any], float | None], Coroutine[Any, Any, Any]]
 
 
 class _SharedRequest(Struct):
     """A request's task, and the futures that wake its callers, as an ordered set."""
 
-    task: asyncio.Task[Any]
+    task: asyncio.Task[Any] | None = None  # None while watches gather
     callers: dict[asyncio.Future[None], None] = {}
 
 
@@ -80,11 +80,9 @@ class SharedWaits:
         key = loop, astuple(operation)
         if timeout_s is not None and timeout_s <= 0:
             return await self._send(operation, timeout_s)
-        if (shared := self._joinable.get(key)) is None:
-            # A read that does not wait has the default timeout, as has any call before the first session.
-            if not getattr(operation, "wait", True) or self._state() is ClientState.NEW:
-                return await self._send(operation, timeout_s)
-            shared = self._start(key, operation)
+        shared = self._joinable.get(key) or await self._open(loop, key, operation)
+        if shared is None:
+            return await self._send(operation, timeout_s)
         woken = loop.create_future()
         shared.callers[woken] = None
         deadline = None if timeout_s is None else loop.time() + timeout_s
@@ -95,10 +93,10 @@ class SharedWaits:
             del shared.callers[woken]
             if timer is not None:
                 timer.cancel()
-            if not shared.callers and not loop.is_closed():
+            if not shared.callers and shared.task is not None and not loop.is_closed():
                 self._close(key, shared)
                 shared.task.cancel()
-        if not shared.task.done():
+        if shared.task is None or not shared.task.done():
             return await self._ask_leader(operation)
         try:
             return shared.task.result()
@@ -108,20 +106,32 @@ class SharedWaits:
             pass
         return await self._send(operation, deadline and max(_EXPIRING_S, deadline - loop.time()))
 
-    def _start(self, key: object, operation: Operation[Any]) -> _SharedRequest:
-        async def send() -> Any:
-            if not self._may_join_late:
-                await asyncio.tasks.sleep(0)  # callers that the same response has woken join meanwhile
-                self._close(key, shared)
-            return await self._send(operation, None)
+    async def _open(
+        self, loop: asyncio.AbstractEventLoop, key: object, operation: Operation[Any]
+    ) -> _SharedRequest | None:
+        """Start a shared request, or return None if the caller should send its own."""
+        # A read that does not wait has the default timeout, as has any call before the first session.
+        if not getattr(operation, "wait", True) or self._state() is ClientState.NEW:
+            return None
+        shared = self._joinable[key] = _SharedRequest()
+        if self._may_join_late:
+            self._start(key, shared, operation)
+            return shared
+        try:
+            await asyncio.tasks.sleep(0)  # callers that the same response has woken join meanwhile
+        finally:  # even if this caller is cancelled (invariant 2)
+            del self._joinable[key]  # invariant 1
+            if shared.callers and not loop.is_closed():
+                self._start(key, shared, operation)
+        return shared if shared.callers else None
 
+    def _start(self, key: object, shared: _SharedRequest, operation: Operation[Any]) -> None:
         def wake_callers(task: object) -> None:
             self._close(key, shared)
             _wake(list(shared.callers))
 
-        shared = self._joinable[key] = _SharedRequest(start_background(send(), expected=Exception))
+        shared.task = start_background(self._send(operation, None), expected=Exception)
         shared.task.add_done_callback(wake_callers)
-        return shared
 
     def _close(self, key: object, shared: _SharedRequest) -> None:
         """Let no more callers join. A newer request may have the same key."""

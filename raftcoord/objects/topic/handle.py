@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from types import UnionType
@@ -45,12 +46,12 @@ from raftcoord.objects.topic.operations import (
 from raftcoord.objects.variable.handle import NOT_GIVEN
 from raftcoord.protocol.errors import (
     TOO_NEW,
-    BadRequest,
     CallTimeout,
     Code,
     RaftcoordError,
     Rejected,
     SessionLost,
+    WrongType,
 )
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
@@ -347,9 +348,10 @@ class Sub(TypedHandle[T]):
                 try:
                     return unpack(taken[1])
                 except RaftcoordError as error:
-                    _raise_if_interrupt(error, taken[1])
-                    self._skip_or_raise(error, taken[0])
-                    return SKIPPED
+                    invalid = error
+                _raise_if_interrupt(invalid, taken[1])
+                self._skip_or_raise(invalid, taken[0])
+                return SKIPPED
         except RaftcoordError:
             raise
         except BaseException as error:
@@ -471,11 +473,17 @@ class Sub(TypedHandle[T]):
 
 
 def _raise_if_interrupt(error: RaftcoordError, blob: bytes) -> None:
-    """Raise a signal handler's exception, such as a ValueError, that made an intact message look corrupt."""
-    if isinstance(error, BadRequest) and error.__context__ is not None:
-        with contextlib.suppress(RaftcoordError):
-            unpack_value(blob)
-            raise error.__context__ from None
+    """Raise a signal handler's exception, such as a ValueError, that made an intact message look invalid."""
+    if isinstance(error, WrongType) and error.value is not blob:
+        return  # it failed validation, which runs user code and must not be repeated
+    try:
+        unpack_value(blob)
+    except RaftcoordError:
+        return
+    cause: BaseException = error
+    while cause.__context__ is not None and cause.__context__ is not sys.exception():
+        cause = cause.__context__
+    raise cause
 
 
 def check_retention(

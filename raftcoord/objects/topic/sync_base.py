@@ -30,7 +30,9 @@ class SyncSub(SyncTypedHandle):
             message: _V = sub._take(sub._unpack_now)
             if message is SKIPPED:
                 deadline.left_s()  # raises if skipping has used up the time
-            elif message is not NOT_FETCHED:
+            elif message is NOT_FETCHED:  # another thread took the message, and may have held this thread up
+                deadline.restart_grace()
+            else:
                 return message
 
     def _anext(self) -> _V:  # type: ignore[type-var]

@@ -231,6 +231,29 @@ async def test_watch_joins_only_a_request_that_was_not_sent(peer: Peer, client, 
 
 
 @connected(answers=IDLE)
+async def test_watch_that_nobody_joins_sends_its_own_request(peer: Peer, client):
+    watches = [aio.Variable("v", client).watch(timeout=1) for _ in range(2)]
+    await asyncio.gather(*map(anext, watches))
+    for task in await started(map(anext, watches)):
+        with pytest.raises(CallTimeout):
+            await task
+    assert [watch.wait for watch in peer.asked(Watch)] == [True] * 4
+
+
+@pytest.mark.parametrize("cancelled", [{1}, {2}, {1, 2}])
+@connected(answers=IDLE)
+async def test_watch_that_is_cancelled_while_watches_gather_affects_no_other(peer: Peer, client, cancelled):
+    watches = [aio.Variable("v", client).watch() for _ in range(3)]
+    await asyncio.gather(*map(anext, watches))
+    tasks = {number: asyncio.ensure_future(anext(watch)) for number, watch in enumerate(watches)}
+    asyncio.get_running_loop().call_soon(lambda: [tasks.pop(number).cancel() for number in cancelled])
+    await let_pass(0.01)
+    assert len(client.core.session.state.registered) == len(tasks)
+    respond(peer, peer.of(Watch), [pack_value("new"), 6])
+    assert set(await asyncio.gather(*tasks.values())) == {("new", 6)}
+
+
+@connected(answers=IDLE)
 async def test_next_change_is_not_shared(peer: Peer, client):
     tasks = await started(aio.Variable("v", client).next_change(5) for _ in range(4))
     assert len(peer.of(Watch)) == 4
