@@ -127,7 +127,7 @@ RAFTCOORD: Final = Project(
         "raftcoord/members": _REPLICA,
         "raftcoord/objects": (
             *_CLIENT,
-            *_integration("pipelines", "transactions", "variable_schema_changes"),
+            *_integration("pipelines", "transactions", "variable_schema_changes", "topic_blocking_sub"),
         ),
         "raftcoord/peers": _REPLICA,
         "raftcoord/protocol": _integration("invalid_values"),
@@ -135,7 +135,12 @@ RAFTCOORD: Final = Project(
         "raftcoord/runtime": (*_REPLICA, *_integration("closed_streams")),
         "raftcoord/server": _REPLICA,
         "raftcoord/storage": _REPLICA,
-        "raftcoord/sync": (*_CLIENT, *_integration("client_many_loops", "client_at_shutdown")),
+        "raftcoord/sync": (
+            *_CLIENT,
+            *_integration(
+                "client_many_loops", "client_at_shutdown", "lock_decorator", "exit_with_running_loop"
+            ),
+        ),
         "raftcoord/testing": ("tests/chaos/test_*.py",),
         "raftcoord/version.py": (),
     },
