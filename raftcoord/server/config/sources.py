@@ -171,6 +171,10 @@ def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = 
     }
     config = msgspec.structs.replace(config, **directories, **_allocate_free_ports(config))
     config = validate_config(config)
+    try:
+        os.path.realpath(config.data_dir).encode()  # the membership records this path
+    except UnicodeError:
+        raise ConfigError("data_dir: the full path, with symlinks resolved, must be valid UTF-8") from None
     return LoadedConfig(config, (*warnings, *config_warnings(config)))
 
 

@@ -636,9 +636,14 @@ def test_ordinary_name_lists_get_no_warning() -> None:
         ("listen", "127.0..1:7400", "invalid hostname"),
         ("listen", "127.0..1:0", "invalid hostname"),
         ("peer_listen", "127.0..1:7401", "invalid hostname"),
-        ("ops_listen", "127.0..1:7402", "invalid hostname"),
     ],
     ids=lambda text: ascii(text[:24]),
 )
 def test_value_that_would_crash_a_replica_is_refused(setting: str, value: str, reason: str) -> None:
     assert re.match(f"{setting}: .*{reason}", refused("--" + setting.replace("_", "-"), value))
+
+
+def test_only_the_resolved_data_directory_must_be_utf8(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("caf\udce9")
+    assert "UTF-8" in refused("--data-dir", f"{tmp_path}/link")
+    assert parse([*MINIMAL, "--data-dir", f"{tmp_path}/caf\udce9/../data"], {}).warnings == ()

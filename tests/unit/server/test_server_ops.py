@@ -7,6 +7,7 @@ import contextlib
 import json
 import logging
 import re
+import sys
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -283,6 +284,17 @@ async def test_port_in_use_error_names_setting_and_releases_resources(setting: s
         again = ReplicaServer(make_config(tmp_path / "second"))
         await again.start()
         await again.stop()
+
+
+async def test_malformed_ops_host_is_an_error_only_with_the_ops_extra(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = "127.0..1:7402"
+    with pytest.raises(ListenError, match=f"ops_listen: cannot listen on {address}: invalid hostname"):
+        await ReplicaServer(make_config(tmp_path / "with", ops_listen=address)).start()
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    async with serving(tmp_path / "without", ops_listen=address) as server:
+        assert not server.has_ops
 
 
 @pytest.mark.parametrize(
