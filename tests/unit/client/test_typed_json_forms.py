@@ -142,6 +142,20 @@ def test_key_type_is_found_in_every_container(key: Any, expected: str) -> None:
         assert expected in repr(read(kind, outer)), kind
 
 
+def test_enum_with_a_fallback_keeps_its_string_keys() -> None:
+    class Region(enum.Enum):
+        OTHER = "other"
+
+        @classmethod
+        def _missing_(cls, value: object) -> Region:
+            return cls.OTHER
+
+    assert read(dict[Region | int, int], {"1": 0}) == {Region.OTHER: 0}
+    assert read(dict[Region, dict[int, int]], {"1": {"1": 0}}) == {Region.OTHER: {1: 0}}
+    assert read(dict[enum.IntFlag("Mode", "READ"), int], {"1": 0}) == {1: 0}
+    assert read(dict[enum.StrEnum("Rest", "OTHER") | int, int], {"1": 0}) == {1: 0}
+
+
 def test_validator_runs_once_although_a_later_item_has_a_json_form() -> None:
     seen = []
 
