@@ -55,7 +55,17 @@ test("a token file is explicit, and overrides the environment", async (t) => {
   await call({ tokenFile: "" });
   await call({ tokenFile });
   assert.deepEqual(sent, [undefined, samples.new, samples.old]);
-  assert.throws(() => new Client({ token: samples.new, tokenFile }), /only one/);
+});
+
+test("an explicit token overrides a token file, with a warning", async (t) => {
+  const { tokenFile, sent, record } = setUp(t);
+  const reported: Error[] = [];
+  const onError = (error: Error) => reported.push(error);
+  const settings = { urls: [(await serve(t, record(ok()))).url], tokenFile, onError };
+  new Client(settings);
+  await new Client({ ...settings, token: samples.new }).variable("a").get();
+  assert.deepEqual(sent, [samples.new]);
+  assert.equal(reported.length, 1);
 });
 
 test("a token that is passed as the path is not printed", () => {
