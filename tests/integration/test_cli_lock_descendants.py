@@ -123,7 +123,6 @@ def script(cluster: LocalCluster, client: Client, tmp_path: Path) -> Iterator[Sc
         (CRON, "SIGKILL", -9),
         (TERMINAL, "loss", 125),
         (TERMINAL, "SIGTERM", 143),
-        (TERMINAL, "ctrl-c", 130),
         (TERMINAL, "SIGKILL", -9),
         (TERMINAL, "kill-group", -9),
     ],
@@ -180,12 +179,14 @@ def test_job_gets_exactly_one_sigterm(script: Script, place: str, text: str) -> 
     assert (script.end("loss"), is_alive(job), script.signals("a")) == (125, False, ["SIGTERM"])
 
 
-def test_ctrl_c_is_followed_by_sigterm_only_for_a_job_that_it_missed(script: Script) -> None:
-    script.start(TERMINAL, "./job reached & ./job missed group & wait")
-    jobs = [script.job("reached"), script.job("missed")]
+def test_ctrl_c_spares_processes_that_would_survive_it_without_the_wrapper(script: Script) -> None:
+    text = "nohup ./job service stubborn >/dev/null & ./job shielded group & wait"
+    script.start(TERMINAL, text, grace="100ms")
+    jobs = [script.job("service"), script.job("shielded")]
     assert script.end("ctrl-c") == 130
-    assert not any(map(is_alive, jobs))
-    assert (script.signals("reached"), script.signals("missed")) == (["SIGINT"], ["SIGTERM"])
+    assert all(map(is_alive, jobs))
+    assert eventually(lambda: script.signals("service"))
+    assert (script.signals("service"), script.signals("shielded")) == (["SIGINT"], [])
 
 
 def test_lock_is_held_during_the_grace_period_and_a_killed_wrapper_still_stops_the_job(
@@ -201,16 +202,9 @@ def test_lock_is_held_during_the_grace_period_and_a_killed_wrapper_still_stops_t
 
 
 @pytest.mark.parametrize(
-    ("place", "text", "event", "code"),
-    [
-        (TERMINAL, "nohup ./job a >/dev/null & wait", "SIGHUP", 129),
-        (CRON, "./job a group & wait", "SIGHUP", 129),
-        (TERMINAL, "trap 'exit 0' INT; ./job a group & wait", "ctrl-c", 0),
-    ],
+    ("place", "text"), [(TERMINAL, "nohup ./job a >/dev/null & wait"), (CRON, "./job a group & wait")]
 )
-def test_service_survives_a_hangup_and_a_ctrl_c_that_the_command_recovers_from(
-    script: Script, place: str, text: str, event: str, code: int
-) -> None:
+def test_service_survives_a_hangup(script: Script, place: str, text: str) -> None:
     script.start(place, text)
     job = script.job("a")
-    assert (script.end(event), is_alive(job), script.signals("a")) == (code, True, [])
+    assert (script.end("SIGHUP"), is_alive(job), script.signals("a")) == (129, True, [])
