@@ -78,7 +78,9 @@ def _integration(*names: str) -> tuple[str, ...]:
 
 
 _REPLICA: Final = _integration("server_process", "faults", "backup")
-_CLIENT: Final = _integration("client_basics", "client_objects", "client_processes", "client_interrupts")
+_CLIENT: Final = _integration(
+    "client_basics", "client_objects", "client_processes", "client_interrupts", "watch_close"
+)
 _CHECKS_MUTANTS: Final = "part of the simulation, which checks the mutants; the broken variants test it"
 _DESTRUCTIVE: Final = "a mutant could signal the wrong process or delete the wrong directory"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import itertools
 import sys
@@ -11,6 +12,7 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.client.session import shared_waits
+from raftcoord.client.states import ClientState
 from raftcoord.objects.store.operations import Changes, List
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.objects.topic.operations import Read
@@ -281,3 +283,20 @@ async def test_subscribers_share_a_follower_poll_up_to_a_limit(peer: Peer, clien
     assert [poll.operation.count_max for poll in peer.follows] == [100, 100, 100, 1]
     respond(peer, peer.follows, MESSAGE)
     assert await asyncio.gather(*tasks) == [["hello"]] * 6
+
+
+@pytest.mark.parametrize("iterations", [1, 3])  # while watches gather, and after their request has started
+def test_waits_end_quietly_if_their_loop_is_closed(iterations):
+    async def send(operation, timeout_s):
+        await asyncio.Future()
+
+    waits = shared_waits.SharedWaits(send, lambda: ClientState.CONNECTED, may_join_late=False)
+    with contextlib.closing(asyncio.SelectorEventLoop()) as loop:
+        loop.set_exception_handler(lambda *_: None)  # asyncio reports the tasks as destroyed
+        tasks = [loop.create_task(waits.request(Watch(b"v", 5), 60)) for _ in range(3)]
+        for _ in range(iterations):
+            loop.call_soon(loop.stop)
+            loop.run_forever()
+    for task in tasks:
+        task.get_coro().close()  # as the garbage collector does
+    assert (waits._callers, waits._joinable) == (0, {})
