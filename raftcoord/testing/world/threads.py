@@ -162,6 +162,7 @@ class Interrupted(BaseException):
 def time_limit(limit_s: float) -> Iterator[None]:
     """Raise `Interrupted` in the block after `limit_s`, and again whenever its cleanup takes that long."""
     gate = _gates[get_ident()]
+    timer: asyncio.TimerHandle
 
     def expire() -> None:
         nonlocal timer
