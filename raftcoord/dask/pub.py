@@ -33,7 +33,8 @@ class Pub(DaskHandle[StoredPub]):
         worker: ignored; accepted for compatibility with Dask.
         client: the Dask client. Defaults to the current task's or process's client.
         retention_count: how many messages the topic retains, and so how far a subscriber may fall behind
-            without missing any; 10,000 for a new topic. An omitted limit stays as it is.
+            without missing any; 10,000 for a new topic. The limit is stored when this `Pub` publishes, so
+            set it in the publishing tasks. An omitted limit stays as it is.
         retention_bytes: the same limit for the messages' serialized size; 64 MiB for a new topic.
         address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
