@@ -118,6 +118,13 @@ def starved() -> None:
     Queue("empty").get(timeout=0)
 
 
+def gives_up() -> None:
+    try:
+        starved()
+    except TimeoutError:
+        sys.exit(3)
+
+
 def poisoned() -> None:
     with Client(), Queue("jobs", retry_delay=0).claim():
         sys.exit(1)
@@ -132,9 +139,10 @@ def unconfirmed() -> None:
 def test_crash_loops_end_run_with_short_trace(raftcoord_chaos: Any, run: Run) -> None:
     Queue("jobs").put(1)
     Queue("loans").put_many(range(10))
+    workers = starved, poisoned, unconfirmed, gives_up
     start = time.time()
     with pytest.raises(NotEnded) as caught:
-        run(starved, poisoned, unconfirmed, lambda: (time.sleep(50), pytest.fail("no end")), timeout=1.5)
+        run(*workers, lambda: (time.sleep(50), pytest.fail("no end")), timeout=1.5)
     assert time.time() > start + 30
     assert re.findall(
         r"(\w+) is in a crash loop: .* recently: (raises|exits with \d)", str(caught.value)
@@ -142,9 +150,10 @@ def test_crash_loops_end_run_with_short_trace(raftcoord_chaos: Any, run: Run) ->
         ("starved", "raises"),
         ("poisoned", "exits with 1"),
         ("unconfirmed", "exits with 2"),
+        ("gives_up", "exits with 3"),
     ]
     assert "timeout=" not in str(caught.value)
-    assert sum(line.is_fault for line in raftcoord_chaos._timeline.lines) == 3 * 20
+    assert sum(line.is_fault for line in raftcoord_chaos._timeline.lines) == len(workers) * 20
 
 
 @pytest.mark.parametrize(
@@ -189,10 +198,16 @@ def test_worker_that_exits_after_each_job_is_in_no_crash_loop(run: Run) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:worker.* crashed with SystemExit")
+def test_worker_that_exits_after_each_write_is_in_no_crash_loop(raftcoord_chaos: Any, run: Run) -> None:
+    for job in (lambda: Variable("n").add(), lambda: raftcoord_chaos.table.change(0, lambda n: (n or 0) + 1)):
+        run(lambda job=job: sys.exit(job() < 60), timeout=1.2)
+
+
+@pytest.mark.filterwarnings("ignore:worker.* crashed with SystemExit")
 def test_crashes_extend_run_at_first_and_again_after_fault(raftcoord_chaos: Any, run: Run) -> None:
     start = time.time()
     raftcoord_chaos.cause("slow_disk", at=35)
-    run(lambda: (count(), sys.exit(time.time() < start + 70)), timeout=2)
+    run(lambda: (Lock("a").locked(), sys.exit(time.time() < start + 70)), timeout=2)
 
 
 def test_deadlock_lists_only_pending_calls(run: Run) -> None:

@@ -4,8 +4,9 @@ A worker's crash restarts the timeout of `run`, because recovery from a fault ca
 in a crash loop do not, or the run would never end.
 
 Invariants:
-  1. Only a finished queue job proves progress: any other write may be a heartbeat. The limits are generous,
-     to leave time for other kinds of work.
+  1. A finished queue job proves progress. Any other write may be a heartbeat, so it counts only if the worker
+     then calls `sys.exit` outside an exception handler. The limits are generous, to leave time for other
+     kinds of work.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ STREAK_S_MAX: Final = 120.0
 
 @dataclass
 class CrashStreak:
-    """A worker's crashes since the last injected fault, or since it last finished a queue job."""
+    """A worker's crashes since the last injected fault, or since it last finished a job."""
 
     first_s: float
     duration_s: float = 0.0

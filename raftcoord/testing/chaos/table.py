@@ -39,7 +39,7 @@ class Table:
 
         `function` receives None if the row does not exist. If it raises, the row is unchanged.
         """
-        return self._access(lambda: self._change(key, function))
+        return self._access(lambda: self._change(key, function), is_write=True)
 
     def _change(self, key: Any, function: Callable[[Any], Any]) -> tuple[Any, str]:
         row = function(copy.deepcopy(self._rows.get(key)))
@@ -61,12 +61,13 @@ class Table:
     def _list(self) -> tuple[list[Any], str]:
         return list(self._rows), f"lists {len(self._rows)} keys"
 
-    def _access(self, work: Callable[[], tuple[Any, str]]) -> Any:
+    def _access(self, work: Callable[[], tuple[Any, str]], *, is_write: bool = False) -> Any:
         low_s, high_s = ACCESS_S
         sleep(self._rng.uniform(low_s, high_s))
         result, text = work()
         process = current_process()
         assert process is not None
+        process.loop.program.has_written |= is_write
         self._on_access(process, f"after table: {text.split()[0]}", f"table: {text}")
         sleep(self._rng.uniform(low_s, high_s))
         return result
@@ -82,10 +83,10 @@ class Table:
         return self._access(lambda: self._read(key, default))
 
     def __setitem__(self, key: Any, row: Any) -> None:
-        self._access(lambda: self._write(key, row))
+        self._access(lambda: self._write(key, row), is_write=True)
 
     def __delitem__(self, key: Any) -> None:
-        self._access(lambda: self._delete(key))
+        self._access(lambda: self._delete(key), is_write=True)
 
     def keys(self) -> list[Any]:
         """Return the current keys in insertion order."""
