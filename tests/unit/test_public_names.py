@@ -91,6 +91,7 @@ def test_importing_package_loads_neither_ssl_nor_third_party_package() -> None:
     program = (
         "import sys; before = set(sys.modules); import raftcoord; "
         "new = {name.partition('.')[0] for name in sys.modules.keys() - before}; "
+        "new.discard('_missing_stdlib_info'); "  # part of Python 3.15, but not in its list
         "print(*new - (sys.stdlib_module_names - {'ssl'}))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
