@@ -72,6 +72,7 @@ def celery_worker():
         record("sent", number)
         return result
 
+    app.finalize()  # Celery's lazy task proxy is not thread-safe on first use
     results = in_threads(send, range(SIZE))
     pool = dice.choice(("prefork", "prefork", "threads"))
     command = f"celery -A {__spec__.name} worker --concurrency 2 --pool {pool} --without-mingle"
