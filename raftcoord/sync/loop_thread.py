@@ -25,6 +25,7 @@ import concurrent.futures
 import contextlib
 import functools
 import inspect
+import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -118,6 +119,10 @@ class LoopThread(CallLoop):
 
     def start_polling(self) -> None:
         """Keep the loop from blocking in uvloop (invariant 7). It runs on, for calls from `__del__`."""
+        try:
+            open(os.devnull, "rb").close()
+        except OSError:
+            return  # to end a thread that wakes, glibc opens libgcc_s, and aborts the process if it cannot
         awake, nap = green.native_lock(), green.native_lock()  # gevent patches `time.sleep`
         awake.acquire()
         nap.acquire()

@@ -91,3 +91,24 @@ def test_exit_waits_for_a_loop_thread_that_wakes_late():
         """
     patient = "import sys; sys.modules[call.__module__]._EXIT_WAKE_S_MAX = 600"
     assert run_script(COUNT_POLLS, patient, source) == "awake\n"
+
+
+@pytest.mark.slow
+def test_process_without_a_free_file_descriptor_exits_normally(cluster):
+    source = """
+        import contextlib, os, resource, time, raftcoord
+
+        class SlowFinalizer:
+            def __del__(self, sleep=time.sleep, write=os.write):
+                sleep(0.2)
+                write(1, b"finalized")
+
+        with raftcoord.Client():
+            raftcoord.Variable().add()
+        finalizer = SlowFinalizer()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+        with contextlib.suppress(OSError):
+            while True:
+                os.dup(1)
+        """
+    assert run_script(source, RAFTCOORD_ADDRESS=cluster.address) == "finalized"
