@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import tracemalloc
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -152,6 +153,7 @@ def test_memory_grows_linearly_for_custom_model():
     for calls in (2000, 8000):
         # One call spans the whole history.
         history = [done(0, 10**6, Read(), 0), *in_turn(*((Add(1), n + 1) for n in range(calls)))]
+        gc.collect()  # empties CPython's free lists: tracemalloc misses an object that is reused from one
         tracemalloc.start()
         try:
             assert check(Counter(), history[1:])

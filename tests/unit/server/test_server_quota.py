@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -314,10 +315,12 @@ def test_quota_usage_approximates_memory_of_small_objects(kind: str) -> None:
     session = harness.open().session
     writes = (CREATE[kind](b"results/%012d" % number) for number in range(5000))
     batch = entry(0, *(Command(session, number + 1, number, write) for number, write in enumerate(writes)))
+    gc.collect()  # empties CPython's free lists: tracemalloc misses an object that is reused from one
     tracemalloc.start()
     try:
         harness.machine.apply_entry(batch)
         harness.machine.apply(0, [])  # frees the results
+        gc.collect()
         memory_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
