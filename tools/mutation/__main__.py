@@ -35,7 +35,7 @@ from mutation.report import (
 from mutation.runner import MISSED, Finding, MutantRunner, Verdict, verdict_on
 
 PYTEST_ARGUMENTS: Final = (
-    *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider", "--hypothesis-profile", "mutate"),
+    *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider"),
     *("-W", "ignore::pytest.PytestAssertRewriteWarning"),  # the simulation is already imported
     *("-p", "no:timeout", "-o", "faulthandler_timeout=0"),  # the runner enforces its own time limits
 )
@@ -136,6 +136,14 @@ class Run:
             return pytest.ExitCode.OK
         return pytest.main([*PYTEST_ARGUMENTS, *self._tests, *self._process_tests], plugins=[self])
 
+    def pytest_sessionstart(self) -> None:
+        """Give every mutant the same Hypothesis examples, with no shrinking and no example database."""
+        phases = (Phase.explicit, Phase.generate)
+        settings.register_profile(
+            "mutate", max_examples=10, deadline=None, database=None, derandomize=True, phases=phases
+        )
+        settings.load_profile("mutate")  # a chaos test's interpreter would inherit `--hypothesis-profile`
+
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         """Replace pytest's test loop with the mutation run."""
         if session.testsfailed:
@@ -221,11 +229,6 @@ def main(arguments: Sequence[str], project: Project = RAFTCOORD) -> int:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # so that cleanup code runs
     os.chdir(project.root)
     os.nice(10)
-    # Every mutant gets the same Hypothesis examples, with no shrinking and no example database.
-    phases = (Phase.explicit, Phase.generate)
-    settings.register_profile(
-        "mutate", max_examples=10, deadline=None, database=None, derandomize=True, phases=phases
-    )
     run = Run(project, options, functions)
     status = run.start()
     if status not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):

@@ -50,6 +50,17 @@ def test_doubled_prints_twice_the_number_in_subprocess():
     program = "import small_module; print(small_module.doubled(2))"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True).stdout == b"4\\n"
 """
+CHAOS_TESTS = """
+import pytest, raftcoord
+
+pytest.register_assert_rewrite("small_module")  # as pytest does for raftcoord, which is a plugin
+import small_module
+
+@pytest.mark.raftcoord_seeds(0)
+def test_worker_stores_twice_the_number(raftcoord_chaos):
+    raftcoord_chaos.run(lambda: raftcoord.Variable("n").set(small_module.doubled(2)), kinds=())
+    assert raftcoord.Variable("n").get() == 4, "wrong number"
+"""
 COMMAND = """
 import sys
 from pathlib import Path
@@ -68,6 +79,10 @@ from dataclasses import replace
 from mutation import coverage_map
 coverage_map.FILE_CPU_S_MAX = runner.TESTS_CPU_S_MAX = -1
 project = replace(project, models=("test_small.py::test_is_full",))
+"""
+NO_TIME_LIMITS = """
+from mutation import coverage_map
+coverage_map.PROCESSES_S_MAX = runner.PROCESSES_S_MAX = runner.SPARE_CPU_S = 600
 """
 EQUAL = """
 [[equal]]
@@ -104,6 +119,16 @@ def test_model_test_kills_mutants_although_time_budgets_are_spent(tmp_path: Path
     ended = mutate(tmp_path, "--function", "is_full", program=COMMAND.replace(MAIN, NO_BUDGET + MAIN))
     assert "test_small.py: dropped 2 of 5" in ended.stdout, ended.stdout + ended.stderr
     assert "\n1 survived" in ended.stdout, "only the boundary"
+
+
+def test_chaos_test_kills_mutants_in_its_forked_runs(tmp_path: Path) -> None:
+    (tmp_path / "small_module.py").write_text(MODULE)
+    (tmp_path / "test_processes.py").write_text(CHAOS_TESTS)
+    (tmp_path / "equivalent.toml").write_text("")
+    program = COMMAND.replace(MAIN, NO_TIME_LIMITS + MAIN)
+    ended = mutate(tmp_path, "--function", "doubled", "--tests", "test_processes.py", program=program)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "wrong number" in (tmp_path / ".mutation/results.json").read_text()
 
 
 def test_mutation_tester_reports_survivors_and_leaves_source_unchanged(tmp_path: Path) -> None:
