@@ -32,6 +32,26 @@ def count() -> None:
     Variable("n").add()
 
 
+def count_forever() -> None:
+    while True:
+        count()
+        time.sleep(0.5)
+
+
+def test_true_until_stops_every_worker_before_timeout(run: Run) -> None:
+    Variable("n").set(0)
+    run(count_forever, count_forever, until=lambda: Variable("n").get() >= 4)
+    time.sleep(2)
+    assert Variable("n").get() == 4
+
+
+def test_timeout_suggests_until_only_if_run_has_none(run: Run) -> None:
+    with pytest.raises(NotEnded, match=r"^count_forever did not finish within 1 s .*: pass `until=`"):
+        run(count_forever, timeout=1)
+    with pytest.raises(NotEnded, match=r"^`until=` was still false 1 s after the last fault"):
+        run(count_forever, until=bool, timeout=1)
+
+
 def test_last_until_that_is_false_raises_or_waits_only_warns(raftcoord_chaos: Any, run: Run) -> None:
     async def wait_in_task() -> None:
         async with aio.Client():
