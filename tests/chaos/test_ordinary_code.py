@@ -204,6 +204,20 @@ def test_chaos_slow_fault_delays_writes_only_while_it_lasts(raftcoord_chaos: Any
     assert max(before_s, after_s) < during_s / 2
 
 
+def test_on_lost_callback_runs_after_each_loss_and_may_block(raftcoord_chaos: Any) -> None:
+    losses = []
+
+    def worker() -> None:
+        for name in "ab":
+            with Client(session_ttl="1s"):
+                Lock(name, on_lost=lambda name=name: (time.sleep(0.1), losses.append(name))).acquire()
+                raftcoord_chaos.cause("partition", lasts="3s")
+                time.sleep(5)
+
+    raftcoord_chaos.run(worker, kinds=())
+    assert losses == ["a", "b"]
+
+
 def test_chaos_cause_ignores_matching_operations_before_start_time(raftcoord_chaos: Any) -> None:
     seen = []
 
