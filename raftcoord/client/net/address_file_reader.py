@@ -1,18 +1,13 @@
-"""Rereads the address file without blocking the event loop.
-
-The file is often on a shared file system. When that stalls, so do the replicas, and the client's timers must
-still end its calls and report its lost locks.
-"""
+"""Follows the address file. A stalled read (`file_reader.py`) never holds up the search for a leader."""
 
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import Future
 from typing import Final
 
 from raftcoord.client.addresses import Addresses, KnownReplicas
 from raftcoord.client.logs import get_logger
-from raftcoord.runtime.threads import start_thread
+from raftcoord.client.net.file_reader import start_thread
 
 READ_WAIT_S: Final = 1.0  # a slower read goes on, and the next call gets its result
 
@@ -24,18 +19,14 @@ class AddressFileReader:
 
     def __init__(self, replicas: KnownReplicas) -> None:
         self._replicas = replicas
-        self._read: Future[Addresses] | None = None
+        self._read: asyncio.Future[Addresses] | None = None
 
     async def refresh(self) -> bool:
         """Return whether the replicas have a file, and it lists other addresses now."""
         if (file := self._replicas.file) is None:
             return False
-        self._read = read = self._read or start_thread(file.reread)
-        waiter = asyncio.wrap_future(read)
-        try:
-            await asyncio.wait([waiter], timeout=READ_WAIT_S)
-        finally:
-            waiter.cancel()  # the loop may close before the read ends
+        self._read = read = self._read or asyncio.wrap_future(start_thread(file.reread))
+        await asyncio.wait([read], timeout=READ_WAIT_S)
         if not read.done():
             return False
         self._read = None

@@ -45,6 +45,7 @@ def _per_process_property(name: str, initial: Callable[[Any], object]) -> proper
 def share_clients() -> None:
     """Patch `aio.Client` permanently, so that its connection state is separate for each simulated process."""
     setattr(TokenSource, "find", lambda source: None)  # noqa: B010  # simulated replicas have no tokens
+    setattr(TokenSource, "has_files", False)  # noqa: B010  # so `load` calls `find`, and starts no thread
     for name, initial in _PER_PROCESS_ATTRIBUTES.items():
         setattr(aio.Client, name, _per_process_property(name, initial))
     setattr(Cores, "own", _per_process_property("own", lambda program: None))  # noqa: B010
