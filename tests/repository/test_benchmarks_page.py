@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -25,6 +26,7 @@ from benchmarks.harness.figures import Figure, Load, Series
 from benchmarks.harness.generator import Job
 from benchmarks.scenarios import failover, side_by_side
 from benchmarks.scenarios.sizing import QUOTA
+from benchmarks.systems.etcd import ETCD
 from benchmarks.systems.raftcoord_replicas import RAFTCOORD
 from benchmarks.systems.system import Setup
 from benchmarks.systems.zookeeper import ZOOKEEPER
@@ -153,6 +155,17 @@ def test_benchmark_results_update_table_on_secondary_page(tmp_path: Path, copies
     assert ["| a load | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False]
 
 
+def test_noisy_neighbor_table_shows_worst_round(tmp_path: Path, copies: list[Path]) -> None:
+    etcd = {"etcd": Series(values=(6, 6, 6))}
+    load = Figure(name="a load", unit="ms", section="noisy-neighbor", values=(3, 120, 3), others=etcd)
+    page.write([saved(tmp_path / "a", 1, load)], copies)
+    assert (
+        "| ratio (range) | raftcoord, worst round |\n"
+        "|---|---:|---:|---:|---:|\n"
+        "| a load | 3 ms | 6 ms | 0.50 (0.50–20.00) | 120 ms |\n"
+    ) in text_of(copies)
+
+
 def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path, copies: list[Path]) -> None:
     def restart(seconds: float) -> Figure:
         return Figure(name="a restart", unit="s", section="growth", values=(seconds,))
@@ -217,3 +230,22 @@ def test_benchmark_of_separate_processes_overrides_calibrated_setup(
     cases = [case for case in CASES if case.section in ("sets", "processes")]
     figures = side_by_side.measure(cases, systems=[system], rounds=1, seconds=1, folder=tmp_path, say=print)
     assert [figure.value for figure in figures if figure.unit == "/s"] == [2, 16, 16]
+
+
+def test_benchmark_measures_etcd_once_for_subscribers_and_watchers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = itertools.count(1)
+
+    def run_load(cluster: object, job: Job, setup: Setup) -> Load:
+        return Load(operations=1, seconds=1, median_ms=next(runs), p99_ms=1, generator_cpu=1)
+
+    monkeypatch.setattr(side_by_side, "run_load", run_load)
+    monkeypatch.setattr(side_by_side, "sync_ms", lambda _: 1)
+    systems = [replace(each, members=None, start=lambda _: nullcontext(Mock())) for each in (RAFTCOORD, ETCD)]
+    cases = [case for case in client_cases(read_bytes=1, watchers=9) if case.listeners == 9]
+    figures = side_by_side.measure(cases, systems=systems, rounds=1, seconds=1, folder=tmp_path, say=print)
+    assert len({figure.value for figure in figures}) == 4
+    etcd = [figure.others["etcd"].value for figure in figures]
+    assert etcd[:2] == etcd[2:]
+    assert etcd[0] != etcd[1]
