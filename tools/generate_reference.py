@@ -20,7 +20,6 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from inspect import cleandoc
 from pathlib import Path
 from typing import Any, get_args
@@ -261,7 +260,7 @@ def requests() -> str:
     rows = ["| Request | Description |", "|---|---|"]
     functions: dict[str, Callable[..., Any]] = {name: row[0] for name, row in control._requests.items()}
     for name, function in {**functions, **control._admin.requests}.items():
-        described = function.func if isinstance(function, partial) else function
+        described = control._reads[name][1] if name in control._reads else function
         meaning, _, _ = cleandoc(described.__doc__ or "").partition("\n\nRaises:")
         context = ADMIN_CONTEXT if name in control._admin.requests else CONTROL_CONTEXT
         given = [name for name in inspect.signature(function).parameters if name not in context]

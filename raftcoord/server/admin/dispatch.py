@@ -102,7 +102,7 @@ class AdminApi:
         await self._proposer.apply(NoteBackup(ago_ms))
 
     async def _transfer(self, target: MemberName | None) -> bool:
-        """Transfer leadership to `target`, or to the most up-to-date voter if it is None."""
+        """Transfer leadership to `target`, or to the nearest up-to-date voter if it is None."""
         return await self._engine.transfer_leadership(target)
 
     async def _end_session(self, session: Counter) -> None:
