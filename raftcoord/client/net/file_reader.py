@@ -116,7 +116,7 @@ async def wait_for_read(read: Callable[[], _T]) -> _T:
 def _warn(read: _Read) -> None:
     if (reader := _readers.get(read)) is not None and not reader.has_warned:
         reader.has_warned = True
-        logger.warning("file_read_stalled text=%r", f"{reader.problem}. New connections wait for it")
+        logger.warning("file_read_stalled text=%r", f"new connections are waiting. {reader.problem}")
 
 
 def note_file(what: str, path: str) -> None:
