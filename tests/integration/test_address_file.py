@@ -84,6 +84,13 @@ def dask_worker():
         dask.gather([dask.submit(variable.set, 1, workers=[each], pure=False) for each in dask.nthreads()])
     return use
 
+def old_dask_pickle_in_new_process():
+    code = "import pickle, sys, raftcoord.dask as d; pickle.dump(d.Variable('z'), sys.stdout.buffer)"
+    environment = os.environ | {"RAFTCOORD_NAMESPACE": "job"}  # and that process has no client
+    pickled = subprocess.run([sys.executable, "-c", code], env=environment, stdout=subprocess.PIPE).stdout
+    code = "import pickle, sys; pickle.load(sys.stdin.buffer).set(1)"
+    return lambda: subprocess.run([sys.executable, "-c", code], input=pickled, check=True)
+
 def celery():
     import celery, raftcoord.celery
 
@@ -110,7 +117,7 @@ if __name__ == "__main__":
 """
 USERS = """
     handle_without_client client asyncio_client admin command_line running_command spawned_worker
-    unpickled_handle old_pickle_in_new_process dask_worker celery dramatiq
+    unpickled_handle old_pickle_in_new_process dask_worker old_dask_pickle_in_new_process celery dramatiq
 """.split()  # noqa: SIM905
 
 

@@ -15,6 +15,8 @@ from raftcoord.cli.app import run
 from raftcoord.client import addresses
 from raftcoord.client.addresses import AddressFileError, KnownReplicas, Learned, address_from_environment
 from raftcoord.client.net import address_file_reader
+from raftcoord.http_api.capacity import Capacity
+from raftcoord.http_api.token_clients import TokenClients
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.tokens import Token
 from raftcoord.runtime import Runtime
@@ -263,3 +265,38 @@ async def test_stalled_file_system_prevents_no_timeout_reconnection_or_error(fil
         async with new_client() as client:
             with pytest.raises(AuthenticationFailed):
                 await client.connect(10)
+
+
+async def test_idle_gateway_becomes_ready_after_a_move_and_serves(file):
+    file.write_text(free_address())
+    seeds = [address_from_environment()]
+    gateway = TokenClients(lambda: KnownReplicas(seeds), Runtime(clock=LoopClock()), Capacity())
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(gateway.close)
+        for _ in range(2):
+            assert await gateway.unready_reason() == "no replica accepts connections"
+            async with replica() as moved:
+                file.write_text(moved.address)
+                await let_pass(2)
+                assert await gateway.unready_reason() is None
+            await let_pass(2)
+        file.unlink()
+        async with moved:
+            assert (await gateway.authenticate("", "127.0.0.1")).replicas.seeds == tuple(seeds)
+
+
+async def test_gateway_opens_no_address_file_on_its_loop_once_it_has_started(file, monkeypatch):
+    async with replica() as ours:
+        gateway = TokenClients(lambda: KnownReplicas([ours.address]), Runtime(clock=LoopClock()), Capacity())
+        monkeypatch.setattr(addresses.AddressFile, "load", lambda file: pytest.fail("it may stall"))
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(gateway.close)
+            assert await gateway.unready_reason() is None
+            await gateway.authenticate("", "127.0.0.1")
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["status", "--help"], ["ls"]])
+def test_help_and_missing_cluster_error_name_the_address_file(arguments, capsys, monkeypatch):
+    monkeypatch.setattr("raftcoord.local.shared_cluster.find_cluster", lambda: None)
+    run(arguments)
+    assert "RAFTCOORD_ADDRESS_FILE" in "".join(capsys.readouterr())
