@@ -6,21 +6,20 @@ The document of each release is in `tests/compatibility/records`.
 from __future__ import annotations
 
 import json
-import lzma
 import math
 from pathlib import Path
 
-import msgspec
 import pytest
 
+from jepsen_tests.releases import PUBLISHED
 from raftcoord.http_api.decoding import decode_call
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.openapi import document, document_text
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.http_api.routes.locks import LockAcquire
 from raftcoord.http_api.routes.variables import VariableSet
+from tests.compatibility.release_records import read_packed
 
-RECORDS = Path(__file__).parents[1] / "compatibility/records"
 LOWER_BOUNDS = ("minimum", "minLength", "minItems")
 UPPER_BOUNDS = ("maximum", "maxLength", "maxItems")
 ANY_TYPE = ["array", "boolean", "integer", "null", "number", "object", "string"]
@@ -105,10 +104,7 @@ def incompatibilities(old, new):
 
 
 def test_openapi_document_is_backward_compatible_with_every_release():
-    files = RECORDS.glob("*/openapi.msgpack.xz")
-    released = [
-        spec for file in files if (spec := msgspec.msgpack.decode(lzma.decompress(file.read_bytes())))
-    ]
+    released = [spec for release in PUBLISHED if (spec := read_packed(release, "openapi"))]
     assert released
     for spec in released:
         assert not list(incompatibilities(contract_of(spec), contract_of(document())))
