@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
+from raftcoord.local.debugger import without_debugger
 from raftcoord.runtime.windows import api, files
 
 assert sys.platform == "win32"
@@ -80,13 +81,14 @@ class ReplicaLifeline:
             try:
                 handle = msvcrt.get_osfhandle(read_end)
                 os.set_handle_inheritable(handle, True)
-                process = subprocess.Popen(
-                    [executable, *command[1:], "--lifeline", str(handle)],
-                    env={**env, **variables},
-                    startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]}),
-                    creationflags=_CREATION_FLAGS,
-                    **options,
-                )
+                with without_debugger():
+                    process = subprocess.Popen(
+                        [executable, *command[1:], "--lifeline", str(handle)],
+                        env={**env, **variables},
+                        startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]}),
+                        creationflags=_CREATION_FLAGS,
+                        **options,
+                    )
             finally:
                 os.close(read_end)
             undo.callback(process.wait)

@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 import pytest
 
+from raftcoord.local.debugger import without_debugger
 from raftcoord.testing.chaos.messages import (
     NO_RESPONSE,
     NOT_STARTED,
@@ -55,13 +56,14 @@ class Interpreter:
 
     def _start(self) -> subprocess.Popen[bytes]:
         paths = os.pathsep.join(path or os.getcwd() for path in sys.path)
-        process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "raftcoord.testing.chaos.interpreter"],
-            cwd=self._directory,
-            env={**os.environ, "PYTHONPATH": paths, **self._environment},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
+        with without_debugger():  # a breakpoint would hang the simulated threads
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "raftcoord.testing.chaos.interpreter"],
+                cwd=self._directory,
+                env={**os.environ, "PYTHONPATH": paths, **self._environment},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
         assert process.stdin is not None
         process.stdin.write(msgspec.json.encode(self._spec) + b"\n")
         return process
