@@ -9,12 +9,14 @@ Invariants:
   3. Every participant counts the outcome in its metrics, because the leader may be the replica that stops.
   4. Hashing blocks the event loop for one slice at a time, and for at most a third of the time. All replicas
      hash at once, and clients should not notice.
+  5. A replica that cannot compute BLAKE2b skips the check. With another algorithm, it would stop as diverged.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Final
@@ -28,6 +30,7 @@ from raftcoord.server.health.reports import Reports
 from raftcoord.server.metrics import Metrics
 
 PAUSE_S: Final = 0.002  # after each slice, which takes about 1 ms
+logger = logging.getLogger(__name__)
 
 
 class StateHasher:
@@ -47,6 +50,7 @@ class StateHasher:
         self._current_check = 0  # the latest check that this process participates in
         self._agreed = HashCheckFinished(0, b"", 0)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"<StateHasher tasks={len(self._tasks)} agreed={self._agreed.number}>"
@@ -80,8 +84,13 @@ class StateHasher:
 
     async def _hash(self, frozen: HashCheckStarted) -> None:
         assert frozen.slices is not None
-        digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         with closing(frozen.slices) as slices:
+            try:
+                digest = hashlib.blake2b(digest_size=DIGEST_BYTES, usedforsecurity=False)
+            except (AttributeError, TypeError, ValueError) as error:  # FIPS builds lack, limit or refuse it
+                self._warn_once(error)
+                self._report_digest(frozen.number, b"")
+                return
             try:
                 for data in slices:
                     digest.update(data)
@@ -91,6 +100,15 @@ class StateHasher:
                 return
         self._report_digest(frozen.number, digest.digest())
         self._check_divergence()
+
+    def _warn_once(self, error: Exception) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "comparison_skipped text=%r",
+                f"This replica skips all corruption checks, because its Python has no usable BLAKE2b, as in "
+                f"some FIPS builds ({error}). To include the replica, run it on another build of Python",
+            )
 
     def _report_digest(self, number: int, digest: bytes) -> None:
         if number > self._reports.own.compared:

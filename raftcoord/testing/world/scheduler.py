@@ -78,7 +78,8 @@ class Scheduler:
 
     def mix_bytes(self, data: bytes) -> None:
         """Mix bytes into the run's hash. With a CRC, records that embed their own CRC would collide."""
-        self.mix(int.from_bytes(blake2b(data, digest_size=8).digest()))
+        # Truncated, because the BLAKE2b of some FIPS builds takes no `digest_size`.
+        self.mix(int.from_bytes(blake2b(data, usedforsecurity=False).digest()[:8]))
 
     def fail(self, violation: Violation) -> None:
         """End the run with a violation after the current event. Only the first violation is kept."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Generator
+from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -34,6 +36,7 @@ from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve
+from raftcoord.testing.world import scheduler
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from tests.support.autojump_loop import LoopClock, let_pass, until
 from tests.support.server_harness import (
@@ -399,6 +402,53 @@ async def test_replica_writing_snapshot_skips_hash_check(servers: list[ReplicaSe
     writing.close()
     assert not (await ask(leader, "verify"))[1]["skipped"]
     assert busy.fatal_error is None
+
+
+def blake2b_in_fips_mode(*arguments: Any, usedforsecurity: bool = True, **options: Any) -> Any:
+    if usedforsecurity:
+        raise ValueError("[digital envelope routines] unsupported")
+    return blake2b(*arguments, **options)
+
+
+def blake2b_of_openssl(data: bytes = b"", *, usedforsecurity: bool = True) -> Any:
+    """Some FIPS builds have only OpenSSL's BLAKE2b, which takes no `digest_size`."""
+    return blake2b_in_fips_mode(data, usedforsecurity=usedforsecurity)
+
+
+async def test_verify_works_in_fips_mode(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, _ = await leader_and_followers(servers)
+    limited = iter([blake2b_in_fips_mode])  # for one replica, whose digest must equal the others'
+    monkeypatch.setattr(hashlib, "blake2b", lambda **options: next(limited, blake2b)(**options))
+    assert len((await ask(leader, "verify"))[1]["same"]) == 3
+
+
+@pytest.mark.parametrize("unusable", [blake2b_of_openssl, mock.Mock(side_effect=ValueError), None])
+async def test_replicas_without_blake2b_skip_each_check_and_warn_once(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch, caplog: Any, unusable: Any
+) -> None:
+    leader, _ = await leader_and_followers(servers)
+    with monkeypatch.context() as patch:
+        patch.delattr(hashlib, "blake2b")
+        if unusable is not None:
+            patch.setattr(hashlib, "blake2b", unusable, raising=False)
+        for _ in range(2):
+            found = (await ask(leader, "verify"))[1]
+            assert (found["majority"], len(found["skipped"])) == (False, 3)
+    warnings = [record.getMessage() for record in caplog.records if record.levelname != "INFO"]
+    assert [text.split()[0] for text in warnings if "BLAKE2b" in text] == ["comparison_skipped"] * 3
+    assert "unexpected_error" not in caplog.text
+    assert len((await ask(leader, "verify"))[1]["same"]) == 3  # no state was left frozen
+
+
+@pytest.mark.parametrize("build", [blake2b_in_fips_mode, blake2b_of_openssl])
+def test_simulation_hashes_its_runs_in_fips_mode(monkeypatch: pytest.MonkeyPatch, build: Any) -> None:
+    usual, fips = scheduler.Scheduler(), scheduler.Scheduler()
+    usual.mix_bytes(b"frame")
+    monkeypatch.setattr(scheduler, "blake2b", build)
+    fips.mix_bytes(b"frame")
+    assert fips.hash == usual.hash
 
 
 def test_divergence_marker_is_written_on_full_disk(tmp_path: Path) -> None:
