@@ -86,7 +86,11 @@ func TestPrivateKeyIsNotPrinted(t *testing.T) {
 	der := must(x509.MarshalPKCS8PrivateKey(must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))))
 	text := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
 	encode := base64.StdEncoding.EncodeToString
-	for _, key := range []string{string(text), encode(text), encode(der), "user: app\npassword: hunter2\n"} {
+	keys := []string{string(text), encode(text), encode(der), "user: app\npassword: hunter2\n"}
+	for _, start := range []string{"/", "//", "/Ab/", "Ab/", "./\n"} {
+		keys = append(keys, start+"q7XkP2mZt9Rw+LbV4nHs8YcJ1uGd6AeF0oTi3KxM5w=")
+	}
+	for _, key := range keys {
 		_, err := New(Config{TokenFile: key})
 		equal(t, strings.Contains(err.Error(), "not shown"), true)
 		for start := 0; start+12 <= len(key); start++ {
@@ -98,7 +102,11 @@ func TestPrivateKeyIsNotPrinted(t *testing.T) {
 func TestTokenFileErrorNamesThePath(t *testing.T) {
 	existing := filepath.Join(t.TempDir(), strings.Repeat("A", 32))
 	succeeds(t, os.WriteFile(existing, nil, 0o600))
-	for _, path := range []string{existing, "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token"} {
+	paths := []string{existing, "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token"}
+	for _, start := range []string{t.TempDir(), "internal", ".", "~"} {
+		paths = append(paths, start+"/projects/ATLAS/PROD/run2027/simulation/store/Secret")
+	}
+	for _, path := range paths {
 		_, err := New(Config{TokenFile: path})
 		equal(t, strings.Contains(err.Error(), filepath.Base(path)), true)
 	}

@@ -15,6 +15,7 @@ const PADDING = /^[\s\u200b;"'`“”„‘’«»]+|[\s\u200b;"'`“”„‘�
 const SECRET = /[a-z2-7]{40,}/gi;
 const BASE64_WINDOWS = /(?=([A-Za-z0-9+/]{32}))/g; // overlapping
 const CAPITALS_MIN = 8; // per window. Random Base64 has 13 on average, and a path has few.
+const FIRST_DIRECTORY = /^\/*[^/]+\//; // never just the root: Base64 can start with slashes
 const BASE32 = "abcdefghijklmnopqrstuvwxyz234567";
 
 /** Returns the token, or "". It rereads a file unless the latest read is more recent than `ageMsMax`. */
@@ -68,7 +69,9 @@ function isFileContents(path: unknown): boolean {
   const isRandom = [...text.matchAll(BASE64_WINDOWS)].some(
     ([, window = ""]) => window.replace(/[^A-Z]/g, "").length >= CAPITALS_MIN,
   );
-  return (isRandom || /-----BEGIN|\n/.test(text.trim())) && !existsSync(text);
+  // Only the first directory must exist, because later ones may not have been created yet.
+  const isPath = text.startsWith("~/") || existsSync(FIRST_DIRECTORY.exec(text)?.[0] ?? "");
+  return ((isRandom && !isPath) || /-----BEGIN|\n/.test(text.trim())) && !existsSync(text);
 }
 
 /** Also accepts UTF-16 with a byte-order mark, which Windows PowerShell writes. */

@@ -78,7 +78,16 @@ test("a private key that is passed as the path is not printed", () => {
   const { privateKey } = generateKeyPairSync("ec", { namedCurve: "P-256" });
   const pem = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
   const der = privateKey.export({ type: "pkcs8", format: "der" });
-  for (const key of [pem, btoa(pem), der.toString("base64"), "user: app\npassword: hunter2\n"]) {
+  const withSlashes = ["/", "//", "/Ab/", "Ab/", "./\n"].map(
+    (start) => `${start}q7XkP2mZt9Rw+LbV4nHs8YcJ1uGd6AeF0oTi3KxM5w=`,
+  );
+  for (const key of [
+    pem,
+    btoa(pem),
+    der.toString("base64"),
+    "user: app\npassword: hunter2\n",
+    ...withSlashes,
+  ]) {
     const pieces = key.match(/.{12}/g) ?? [];
     const isHidden = (error: unknown) => !pieces.some((piece) => inspect(error).includes(piece));
     assert.throws(() => new Client({ tokenFile: key }), isHidden);
@@ -89,7 +98,14 @@ test("a private key that is passed as the path is not printed", () => {
 test("an error about a token file names its path", (t) => {
   const existing = setUp(t).tokenFile + "A".repeat(32);
   writeFileSync(existing, "");
-  for (const tokenFile of [existing, "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token"]) {
+  const withCapitals = [process.cwd(), "src", ".", "~"].map(
+    (start) => `${start}/projects/ATLAS/PROD/run2027/simulation/store/token`,
+  );
+  for (const tokenFile of [
+    existing,
+    "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token",
+    ...withCapitals,
+  ]) {
     const hasPath = (error: Error) => error.message.includes(tokenFile);
     assert.throws(() => new Client({ tokenFile }), hasPath);
   }
