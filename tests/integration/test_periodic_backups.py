@@ -188,7 +188,7 @@ async def longest_stall_s(backups: AutoBackup, caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.parametrize(
     ("module", "error"),
-    [("raftcoord.backup.process", "check the disk of {}"), ("this", "unexpected JSONDecodeError")],
+    [("hangs", "check the disk of {}"), ("this", "unexpected JSONDecodeError")],
 )
 def test_hung_or_garbled_backup_process_is_retried_without_stalling_replica(
     directory: Path,
@@ -198,7 +198,8 @@ def test_hung_or_garbled_backup_process_is_retried_without_stalling_replica(
     module: str,
     error: str,
 ) -> None:
-    os.mkfifo(directory / "store-20260101T000000Z.backup")  # opening it blocks
+    (tmp_path / "hangs.py").write_text("import threading; threading.Event().wait()")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(auto_backup, "_MODULE", module)
     if module != "this":  # the garbled process exits by itself, and must not race a short timeout
         monkeypatch.setattr(auto_backup, "PROCESS_TIMEOUT_S", 1.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import socket
 import sys
 from pathlib import Path
 
@@ -11,6 +12,8 @@ import pytest
 
 from raftcoord import Admin
 from raftcoord.backup.backup_file import BackupError, check_target, open_backup
+from tests.support.backup_helpers import write_backup
+from tests.support.machine_harness import Harness
 
 REMEDY = "pipes and devices are not supported. Write the backup to a file"
 
@@ -50,6 +53,19 @@ if sys.platform != "win32":
             for target in "pipe", "to-pipe", "to-device", "stdout", "to-stdout", os.readlink("stdout"):
                 with pytest.raises(OSError, match=REMEDY):
                     check_target(target)
+
+    def test_reading_a_backup_from_a_pipe_says_to_save_it() -> None:
+        os.mkfifo("pipe")  # it has no writer, so opening it would block
+        with socket.socket(socket.AF_UNIX) as listener:  # some shells build their pipelines from sockets
+            listener.bind("socket")
+            for path in "pipe", "socket":
+                with pytest.raises(OSError, match=r"is a pipe.*Save the backup to a file"), open_backup(path):
+                    pass
+
+    def test_redirected_input_is_read_as_a_backup() -> None:
+        info = write_backup(Path("store.backup"), Harness().machine)
+        with open("store.backup", "rb") as file, open_backup(f"/dev/fd/{file.fileno()}") as backup:
+            assert backup.info == info
 
     def test_files_and_links_to_files_are_accepted() -> None:
         Path("old.backup").touch()
