@@ -163,6 +163,14 @@ class TestRefusal:
             monkeypatch.setenv("RAFTCOORD_ADDRESS", port.address)
             assert f"cannot reach a leader at {port.address}" in self.refusal(capsys)
 
+    def test_live_run_needs_valid_address_file(
+        self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        monkeypatch.setenv("RAFTCOORD_ADDRESS_FILE", "addresses")
+        assert "No such file" in self.refusal(capsys)
+        Path("addresses").write_text("not an address")
+        assert "RAFTCOORD_ADDRESS_FILE" in self.refusal(capsys)
+
     def test_live_run_needs_token_for_its_prefix_and_empty_directory(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
