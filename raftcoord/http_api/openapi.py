@@ -115,7 +115,8 @@ def _unwrapped(docstring: str) -> str:
 def _polished(schema: dict[str, Any]) -> dict[str, Any]:
     """Adapt one of msgspec's object schemas to code generators."""
     properties = {name: _polished_property(field) for name, field in schema["properties"].items()}
-    return {**schema, "description": _unwrapped(schema["description"]), "properties": properties}
+    description = _unwrapped(schema.get("description", ""))  # `python -OO` removes docstrings
+    return {**schema, "description": description, "properties": properties}
 
 
 def _polished_property(field: dict[str, Any]) -> dict[str, Any]:
