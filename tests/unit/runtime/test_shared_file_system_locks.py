@@ -76,6 +76,21 @@ def test_second_node_is_refused_where_flock_is_local(path, local_flock, first, s
 
 @only_linux
 @pytest.mark.parametrize(("first", "second"), RIVALS)
+def test_second_node_is_refused_where_a_conflict_is_eacces(path, local_flock, monkeypatch, first, second):
+    real = fcntl.fcntl
+
+    def as_on_smb(*arguments):
+        try:
+            return real(*arguments)
+        except BlockingIOError:
+            return fail_with(errno.EACCES)()
+
+    monkeypatch.setattr(fcntl, "fcntl", as_on_smb)
+    assert_exclusive(path, first, second)
+
+
+@only_linux
+@pytest.mark.parametrize(("first", "second"), RIVALS)
 def test_flock_is_enough_without_record_locks(path, monkeypatch, first, second):
     monkeypatch.setattr(files, "_F_OFD_SETLK", 12345)  # EINVAL, as from a kernel that lacks the command
     assert_exclusive(path, first, second)
