@@ -28,6 +28,7 @@ from raftcoord.cli.values import (
     json_or_text,
     open_brackets,
     parse_document,
+    warn_about_number,
     warn_about_text,
 )
 from raftcoord.protocol.errors import ValueTooLarge
@@ -143,6 +144,7 @@ class _ValueParser:
         self._comment_line = 0  # the number of the previous line, if that is a comment
         self._is_after_document = False
         self._warnings = 0
+        self._has_warned_about_number = False
 
     def parse(self, lines: list[tuple[int, str]], *, is_last: bool) -> list[tuple[int, Any]]:
         """Return the values that end in this burst, each with the number of its last line."""
@@ -169,7 +171,11 @@ class _ValueParser:
                 if _FENCE.fullmatch(line):
                     where = f"line {number} of standard input"
                     self._warn(f"{where} is a Markdown code fence", "it is a value of its own")
-                return [(number, _storable(json_or_text(line), number))]
+                value = json_or_text(line)
+                if not self._has_warned_about_number:  # only once, because a list of prices has many
+                    where = f"line {number} of standard input"
+                    self._has_warned_about_number = warn_about_number(line, value, where)
+                return [(number, _storable(value, number))]
             if self._comment_line:
                 where, self._comment_line = f"line {self._comment_line} of standard input", 0
                 self._warn(f"{where} is a comment, which JSON does not allow", "it is a value of its own")

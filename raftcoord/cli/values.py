@@ -5,6 +5,8 @@ Invariants:
      `[{`, or with a bracket alone on its line, even after comments, if it is JSON in a Markdown code
      fence, and if it is empty.
   2. Other text gets no warning, such as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
+  3. A JSON number stays a number. There is a warning if it looks like a version or a commit hash that loses
+     its spelling, such as `3.10` or `77950e8`, but not for `3.0`, `1e6`, `0.500000` or inside a document.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from raftcoord.console.texts import json_text, parse_json
 _START: Final = re.compile(r'\s*(?:\{\s*"|\[\s*\{|[{\[][ \t]*(?:[\r\n]|\Z))')
 _COMMENTS: Final = re.compile(r"(?:\s*+(?:(?://|#)[^\r\n]*|/\*.*?\*/))++", re.DOTALL)
 _FENCED_JSON: Final = re.compile(r"\s*+(?:`{3,}+|~{3,}+)\s*+(?:json|[{\[])", re.IGNORECASE)
+_VERSION_OR_HASH: Final = re.compile(r"\d+\.\d{1,4}0|(?=\w{7})\d+[eE]\d+")
 _STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"?'
 _STRINGS: Final = re.compile(_STRING)
 _TOKENS: Final = re.compile(_STRING + r"|(?P<word>[-+.\w]+)")
@@ -113,8 +116,16 @@ def text_problem(text: str, source: str) -> str:
 
 
 def warn_about_text(problem: str, result: str = "it is read as text") -> None:
-    """Warn that input is not read as the JSON that it seems to be."""
+    """Warn that input may not be read as it is meant."""
     echo_best_effort(f"warning: {problem}, so {result}. If you mean text, pass --raw", sys.stderr)
+
+
+def warn_about_number(text: str, value: Any, source: str = "the value") -> bool:
+    """Warn and return True if `text`, which was parsed as `value`, may be meant as text (invariant 3)."""
+    if type(value) is not float or not _VERSION_OR_HASH.fullmatch(text.strip()):
+        return False
+    warn_about_text(f"{source}, {text.strip()}, is a JSON number", f"it is read as {value}")
+    return True
 
 
 def parse_value(text: str, *, raw: bool) -> Any:
@@ -124,6 +135,7 @@ def parse_value(text: str, *, raw: bool) -> Any:
     value = json_or_text(text)
     if value == text and (problem := text_problem(text, "the value")):
         warn_about_text(problem)
+    warn_about_number(text, value)
     return value
 
 

@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -50,6 +51,23 @@ def test_cli_raw_option_skips_json_conversion(cli: Run, client: Client) -> None:
     assert cli("variable", "get", "--raw", "text").out == "42\n"
     Variable("text", client=client).set(b"\x00bytes")
     assert cli("variable", "get", "--raw", "text").out == "\x00bytes"
+
+
+def test_cli_variable_set_warns_if_a_number_loses_its_spelling(cli: Run) -> None:
+    stored = cli("variable", "set", "version", "3.10")
+    assert (stored.code, stored.out) == (0, "")
+    assert "read as 3.1. If you mean text, pass --raw" in stored.err
+    assert cli("variable", "add", "version", "0.00") == (0, "3.1\n", "")
+    assert cli("variable", "set", "--raw", "version", "3.10") == (0, "", "")
+
+
+def test_cli_status_needs_no_temporary_directory(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:  # pytest needs the directory for its teardown
+        patch.setattr(tempfile, "tempdir", None)
+        patch.setattr(tempfile, "_candidate_tempdir_list", list)
+        with pytest.raises(FileNotFoundError, match="No usable temporary directory"):
+            tempfile.gettempdir()
+        assert cli("status").code == 0
 
 
 def test_cli_variable_get_exits_1_if_unset(cli: Run) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import Any
 
 import click
@@ -22,7 +23,7 @@ from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, print_value
-from raftcoord.console.texts import json_text
+from raftcoord.console.texts import count_text, json_text
 from raftcoord.objects.topic.handle import START
 from raftcoord.objects.topic.handle import Sub as AsyncSub
 from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
@@ -141,7 +142,8 @@ def subscribe(
     """Print messages as they are published.
 
     Starts with the next message by default. Each message is one line of JSON: {"offset": …, "message": …}. If
-    retention dropped messages before they were read, a {"missed": …} line reports how many.
+    retention dropped messages before they were read, a {"missed": …} line reports how many. With --raw, the
+    count is a warning on standard error.
     """
     if from_start and from_offset is not None:
         raise click.UsageError("--from-start and --from-offset are mutually exclusive")
@@ -153,14 +155,21 @@ def subscribe(
         while count is None or received < count:
             message = client.run(reader.run_while_open(sub.get(timeout)))
             received += 1
+            if sub.missed > missed:
+                _report_gap(sub.missed - missed, raw=raw)
+                missed = sub.missed
             if raw:
                 print_value(message, raw=True)
-                continue
-            if sub.missed > missed:
-                echo(json.dumps({"missed": sub.missed - missed}), flush=True)
-                missed = sub.missed
-            line = {"offset": sub.offset - 1, "message": message}
-            echo(json_text(line), flush=True)
+            else:
+                echo(json_text({"offset": sub.offset - 1, "message": message}), flush=True)
+
+
+def _report_gap(count: int, *, raw: bool) -> None:
+    if raw:  # standard output has only messages
+        messages = count_text(count, "message")
+        echo_best_effort(f"warning: missed {messages}, which the topic no longer retains", sys.stderr)
+    else:
+        echo(json.dumps({"missed": count}), flush=True)
 
 
 @topic.command("status", epilog="\b\nExample:\n  raftcoord topic status news")

@@ -19,7 +19,14 @@ from raftcoord.cli.options import (
 from raftcoord.cli.output import echo
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import encoding_option, read_text
-from raftcoord.cli.values import is_meant_as_json, json_or_text, print_value, text_problem, warn_about_text
+from raftcoord.cli.values import (
+    is_meant_as_json,
+    json_or_text,
+    print_value,
+    text_problem,
+    warn_about_number,
+    warn_about_text,
+)
 from raftcoord.console.texts import json_text
 from raftcoord.objects.variable.handle import UNSET, Versioned
 from raftcoord.objects.variable.handle import Variable as AsyncVariable
@@ -75,6 +82,7 @@ def set_(name: str, value: str | None, ttl: float | None, raw: bool, encoding: s
     """
     text = read_text(encoding) if value is None else value
     parsed = text if raw else json_or_text(text)
+    warn_about_number(text, parsed)
     with connected_client() as client:
         handle = Variable[Any](name, client=client)
         if parsed == text and not raw:

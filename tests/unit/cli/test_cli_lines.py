@@ -248,3 +248,10 @@ def test_markdown_fence_is_read_as_text_with_warning(feed: Feed, capsys, opening
     assert [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()] == [
         f"warning: line {number} of standard input is a Markdown code fence" for number in (1, 3)
     ]
+
+
+def test_stdin_warns_once_about_numbers_that_lose_their_spelling(feed: Feed, capsys) -> None:
+    feed(b"[\n1.10\n]\n7\n19.90\n3.10\n8\n77950e8\n")
+    assert values_of() == [[1.1], 7, 19.9, 3.1, 8, 77950e8]
+    [warning] = capsys.readouterr().err.splitlines()
+    assert "line 5 of standard input, 19.90, is a JSON number, so it is read as 19.9" in warning

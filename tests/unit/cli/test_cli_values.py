@@ -107,6 +107,30 @@ def test_cli_prints_non_json_types_as_closest_json_equivalent(value: Any, shown:
     json.dumps(jsonable(value), allow_nan=False)
 
 
+@pytest.mark.parametrize("text", ["3.10", " 19.90\n", "1.00", "2024.10010", "77950e8", "1234E56", "0e123456"])
+def test_cli_warns_about_number_that_loses_its_spelling(text, capsys):
+    assert parse_value(text, raw=True) == text
+    assert not capsys.readouterr().err
+    assert parse_value(text, raw=False) == float(text)
+    assert capsys.readouterr() == (
+        "",
+        f"warning: the value, {text.strip()}, is a JSON number, so it is read as {float(text)}. "
+        "If you mean text, pass --raw\n",
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("3.0", "3.11", "100", "-3.10", "1e6", "1000e3", "1e-05", "0.500000", "1767490263.123456780"),
+        *('"3.10"', "[3.10]", '{"price": 19.90}', "03.10", "3.10.0", "1234e567"),
+    ],
+)
+def test_cli_does_not_warn_about_ordinary_numbers_or_text(text, capsys):
+    parse_value(text, raw=False)
+    assert not capsys.readouterr().err
+
+
 def test_toml_writer_round_trips_settings() -> None:
     settings = {
         "text": 'quote " backslash \\ newline \n tab \t del \x7f snow ☃ 😀',
