@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import re
 from pathlib import Path
 
 import pytest
 
-from raftcoord import aio
+from raftcoord import Admin, AuthenticationFailed, aio
 from raftcoord.client.session import feeds
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import CallTimeout, ClientClosed, Code, NoAnswer, SessionLost
@@ -18,7 +19,7 @@ from raftcoord.server.api import reads
 from raftcoord.server.ops.prometheus import make_registry
 from tests.support.autojump_loop import jumping_loop, let_pass, until
 from tests.support.fake_replica import elapsed, on_jumping_time
-from tests.support.server_harness import RawClient, leader_and_followers
+from tests.support.server_harness import RawClient, leader_and_followers, serving
 
 
 def connect(server, **options):
@@ -360,6 +361,56 @@ async def test_timed_get_keeps_its_timeout_without_a_leader(server, subscribers)
             await sub.get(1.5)
         assert 1.5 <= took() < 2.6
     await neighbors
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 3])
+async def test_timeout_in_an_outage_ends_with_that_of_an_ordinary_wait(server, timeout_s):
+    _, sub = await caught_up(server)
+    took = elapsed()
+
+    async def end_of(call):
+        with pytest.raises(CallTimeout):
+            await call
+        return took()
+
+    ends = asyncio.gather(
+        end_of(sub.get(timeout_s)), end_of(aio.Variable("unset", sub.client).get(timeout_s))
+    )
+    await let_pass(0.1)
+    await server.stop(graceful=False)
+    pushed_s, ordinary_s = await ends
+    assert pushed_s == pytest.approx(ordinary_s, abs=0.05)
+
+
+async def test_close_in_an_outage_ends_a_waiting_get(server):
+    _, sub = await caught_up(server)
+    gets = await waiting(sub)
+    await server.stop(graceful=False)
+    await let_pass(0.1)
+    await sub.client.close()
+    assert type((await gets)[0]) is ClientClosed
+
+
+@pytest.mark.parametrize("timeout_s", [None, 0.4])
+async def test_waiting_get_survives_a_token_that_is_updated_late(tmp_path, monkeypatch, timeout_s):
+    secret = "a secret of the replicas"
+    async with serving(tmp_path, secret=secret) as server:
+        admin = Admin(server.config.listen, secret=secret)
+        for name in "publisher", "reader":
+            monkeypatch.setenv("RAFTCOORD_TOKEN", await asyncio.to_thread(admin.add_token, name, write=["*"]))
+            if name == "publisher":
+                pub = aio.Pub("t", connect(server, token=os.environ["RAFTCOORD_TOKEN"]))
+        sub = await aio.Sub("t", client=connect(server))
+        await deliver(pub, sub, count=3)
+        gets = await waiting(sub, timeout=timeout_s)
+        token = await asyncio.to_thread(admin.rotate_token, "reader")
+        with pytest.raises(AuthenticationFailed):  # a later caller fails alone, as any new call does
+            await aio.Sub("t", sub.offset, sub.client).get()
+        await let_pass(2)
+        monkeypatch.setenv("RAFTCOORD_TOKEN", token)
+        await pub.put("after")
+        [result] = await gets
+        assert result == "after" if timeout_s is None else isinstance(result, CallTimeout)
 
 
 @pytest.mark.slow
