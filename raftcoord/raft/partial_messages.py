@@ -4,15 +4,18 @@ Heartbeats share a connection with entries and snapshot chunks, and on a long or
 take many election timeouts. So a follower lets the arriving bytes hold off elections, and sends the leader
 *signs of life* (`Outbox.put_sign_of_life`) in place of the responses that check quorum needs.
 
-This patience must be bounded. Bytes do not show that the leader is of any use: its link may be failing, or it
-may be dead while its kernel still sends. Keepalives wait as long as commits do, so sessions would expire.
+Patience for one commit must be bounded. Bytes do not show that the leader is of any use: its link may be
+failing, or it may be dead while its kernel still sends. Keepalives wait as long as commits do, so sessions
+would expire.
 
 Invariants:
   1. Part of a message only holds off elections. It is no contact for reads, watches, staleness, health or
      membership changes, on either side.
   2. It stops counting `PATIENCE_TIMEOUTS` configured election timeouts after the first part. It stops earlier
      if the election that follows would come too late for a session with a TTL of `_DEFAULT_TTL_S` or more.
-  3. Only a commit or a new term restarts that clock. A successor gets no longer than its predecessor.
+  3. Only a commit or a new term restarts that clock. A successor gets no longer than its predecessor. The
+     commit is the follower's own, which catching up advances too. So a follower that is far behind backs the
+     leader until it has caught up, without a bound, even if the leader has lost its other followers.
   4. Nothing commits during a snapshot, and a new term would restart it. So while chunks arrive, the follower
      sends signs of life beyond the bound, but no longer withholds its vote.
   5. A leader that is heard at its usual interval causes no work here, and no further message.

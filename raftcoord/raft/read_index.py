@@ -23,7 +23,8 @@ Invariants:
      after the request arrived.
   4. A replica never reuses a request number, even across restarts, which a delayed response may outlive.
   5. At most `ROUNDS_MAX` rounds are in flight, and fewer when the replicas are close together or busy. Reads
-     that arrive meanwhile share the next round. Only this batching depends on a clock.
+     that arrive meanwhile share the next round. If the newest round has taken `ROUND_OVERDUE_S`, the leader
+     starts another regardless, up to `OVERDUE_ROUNDS_MAX` more. Only this batching depends on a clock.
   6. Every follower read ends: it is rejected if no response can arrive, or after `RESPONSE_TIMEOUT_S`.
 """
 
@@ -46,6 +47,8 @@ from raftcoord.storage.journal.journal import Journal
 
 RESPONSE_TIMEOUT_S: Final = 0.5
 ROUNDS_MAX: Final = 16
+ROUND_OVERDUE_S: Final = 0.25
+OVERDUE_ROUNDS_MAX: Final = 16  # they span the 4 s for which followers wait for a large message
 # The approximate processing cost of a round. If the round trip is barely longer, overlapping rounds only slow
 # each other down.
 ROUND_WORK_S: Final = 0.00025
@@ -154,11 +157,17 @@ class LeaderReadRounds(ReadRounds):
         self._replication = replication
 
     def start_round(self) -> None:
-        """Start a round for the queued reads if the window allows it (invariant 2)."""
-        if self.has_room:
-            # Only later appends count. Otherwise: r2 acknowledges a heartbeat, r2 and r3 elect r3 and commit
-            # a write, a read arrives here, and r2's delayed acknowledgement confirms it.
+        """Start a round for the queued reads if invariant 5 allows it."""
+        if self.has_room or self._is_overdue():
+            # Only later appends count (invariant 2). Otherwise: r2 acknowledges a heartbeat, r2 and r3 elect
+            # r3 and commit a write, a read arrives here, and r2's delayed acknowledgement confirms it.
             self._open_round(self._replication.request_heartbeat() + 1, self._journal.commit_index)
+
+    def _is_overdue(self) -> bool:
+        """Whether rounds wait behind large messages. Waiting for room would double a keepalive's delay."""
+        rounds = self.in_flight
+        is_slow = self._clock.now() - rounds[-1].started_at > ROUND_OVERDUE_S
+        return is_slow and len(rounds) < ROUNDS_MAX + OVERDUE_ROUNDS_MAX
 
     def _is_confirmed(self, oldest: ReadRound) -> bool:
         # A partitioned leader may have been deposed without knowing it, and would serve stale state.

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.scenarios.directed_links import LINK_SCENARIOS
+from raftcoord.simulator.scenarios.directed_links import LINK_SCENARIOS, concurrent_writes, isolated_writes
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from raftcoord.simulator.simulation import simulate
 from tests.simulation.small_scenarios import after_run, fault
@@ -60,6 +60,17 @@ def test_throttled_leader_is_replaced_before_a_session_expires(seed: int, timeou
 def test_paused_leader_whose_bytes_still_arrive_is_replaced_before_a_session_expires(seed: int) -> None:
     leaders, expired = run(10, fault("pause", at_ms=4500, last_ms=10_000), seed=seed)
     assert (leaders > 1, expired) == (True, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("wait_s", "writers"), [(2.4, 4), (3.0, 2), (3.9, 8)])
+def test_concurrent_writes_within_the_bound_end_no_session(wait_s: float, writers: int) -> None:
+    assert simulate(concurrent_writes(4, wait_s=wait_s, writers=writers)).violation is None
+
+
+@pytest.mark.slow
+def test_election_that_is_left_over_from_startup_is_not_blamed_on_a_write() -> None:
+    assert simulate(isolated_writes(2704025010)).violation is None
 
 
 @pytest.mark.parametrize("name", LINK_SCENARIOS)

@@ -10,6 +10,8 @@ Invariants:
   4. If incomplete frames use too much memory, the largest frame of the token that buffers the most is
      dropped with its connection.
   5. An idle client is disconnected, unless this replica has paused reading from it.
+  6. While responses wait behind a large message to a follower, waiting clients are reassured every
+     `UPLOAD_ACK_INTERVAL_S`. They would otherwise reconnect, and their handshakes would wait just as long.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from raftcoord.server.net.backlog import Backlog
 from raftcoord.server.net.connection import (
     CLOSE_GRACE_S,
     HELLO_TIMEOUT_S,
+    UPLOAD_ACK_INTERVAL_S,
     Connection,
     ConnectionContext,
     ConnectionState,
@@ -85,7 +88,7 @@ class Connections:
         self._idle_timer = TimerHeap(clock, Connection.idle_deadline, self._close_idle)
         self._all_closed: asyncio.Event | None = None
         self._rejections_logged = 0
-        self._rejections_since = float("-inf")
+        self._rejections_since = self._reassured_at = float("-inf")
 
     def __repr__(self) -> str:
         return f"<Connections open={len(self._open)}>"
@@ -122,6 +125,15 @@ class Connections:
             connection.flush()
         shared.turn_bytes = 0
         shared.intake.renew()
+
+    def reassure_waiting(self) -> None:
+        """Keep invariant 6. Call this only while a follower backs this leader, or it would strand clients."""
+        now = self.shared.clock.now()
+        if now >= self._reassured_at + UPLOAD_ACK_INTERVAL_S:
+            self._reassured_at = now
+            for connection in self:
+                if connection.in_flight:
+                    connection.reassure()
 
     def count_rejection(self, connection: Connection, reason: str, text: str) -> None:
         """Count a rejected connection, and log it subject to a rate limit."""

@@ -158,8 +158,9 @@ INVARIANTS: Final[dict[str, str]] = {
         "with fair clocks, a client knows that its session has ended by the time the cluster expires it"
     ),
     "thin links": (
-        "an isolated write that commits within ten election timeouts causes no election. A leader that "
-        "commits nothing for longer is replaced, and a snapshot that the quorum needs completes"
+        "writes that commit within ten election timeouts cause no election, and end no session with the "
+        "default TTL. A leader that commits nothing for longer is replaced, and a snapshot that the quorum "
+        "needs completes"
     ),
     "timely notifications": (
         "a client notices an expired session within 0.2 seconds, reports each lost lock once, and "

@@ -53,7 +53,15 @@ def _reader(rng: random.Random, calls: int) -> ClientPlan:
 
 
 def slow_writes(seed: int) -> Scenario:
-    """Isolated writes take several election timeouts. They cause no election, even if retried."""
+    """Writes take several election timeouts. They come from one client, or from several at once."""
+    rng = seeded_rng(seed, "concurrent writes")
+    if rng.random() < 0.5:
+        return concurrent_writes(seed, wait_s=rng.uniform(2.4, 3.9), writers=rng.randint(2, 6))
+    return isolated_writes(seed)
+
+
+def isolated_writes(seed: int) -> Scenario:
+    """Slow writes with pauses between them cause no election, even if retried."""
     rng = seeded_rng(seed, "slow writes")
     sizes = [rng.uniform(1.5, PATIENCE_TIMEOUTS - 3) for _ in range(3)]
     # With the shorter TTL, the client reconnects after a second without a response.
@@ -64,6 +72,32 @@ def slow_writes(seed: int) -> Scenario:
         clients=(large, _reader(rng, 25)),
         faults=(_thin(5000, keeps_leader=True),),
         heal_ms=THIN_AT_MS + 5000,
+    )
+
+
+def concurrent_writes(seed: int, *, wait_s: float, writers: int) -> Scenario:
+    """Several clients keep the link busy, so that each write waits for `wait_s`, beside idle lock holders.
+
+    The timeouts are the defaults, because a client's connect timeouts do not scale with its TTL.
+    """
+    rng, last_ms = seeded_rng(seed, "idle holders"), 20_000
+    hold = Step(kind="lock", name="", hold_ms=THIN_AT_MS + last_ms, is_patient=True)
+    holders = [(replace(hold, name=f"l{n}"),) for n in (1, 2, 3)]
+    write = Step(kind="set", name="v1", size=int(wait_s / writers * BYTES_PER_S), is_patient=True)
+    rest = [write] * int(last_ms / 1000 / wait_s)
+    firsts = [replace(write, think_ms=THIN_AT_MS + rng.randrange(100, 3400)) for _ in range(writers)]
+    settings = _settings(rng, replicas=rng.choice((3, 5)), election_timeout_ms=400, heartbeat_ms=75)
+    threads = (*holders, *((first, *rest) for first in firsts))
+    # These reads fill the window of read rounds, which keepalives share.
+    reads = [(Step(kind="get", name="v2", think_ms=20 + n, is_patient=True),) * 20 for n in range(4)]
+    # A follower learns of a commit only after the writes that were sent meanwhile, and one more.
+    keeps_leader = wait_s + wait_s / writers < 3.5
+    return Scenario(
+        seed=seed,
+        settings=replace(settings, segment_bytes=1 << 20),
+        clients=tuple(ClientPlan(ttl_ms=10_000, threads=each) for each in (*zip(threads), tuple(reads))),
+        faults=(_thin(last_ms, keeps_leader=keeps_leader, keeps_sessions=True),),
+        heal_ms=THIN_AT_MS + last_ms,
     )
 
 

@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord.raft.partial_messages import PartialMessages
+from raftcoord.raft.read_index import LeaderReadRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.server.api import retries
 from raftcoord.server.api.retries import LargeRetries
+from raftcoord.server.net.connection_table import Connections
 from tests.simulation.broken.registry import patched, variant
 
 
@@ -23,6 +25,16 @@ def no_patience() -> Iterator[None]:
 def unbounded_patience() -> Iterator[None]:
     """A follower supports its leader for as long as any bytes arrive."""
     with patched(PartialMessages, _has_patience=lambda self, now: True):
+        yield
+
+
+@variant
+def keepalives_wait_in_silence() -> Iterator[None]:
+    """As in 0.14.0, keepalives wait behind two rounds of large writes, and their clients hear nothing."""
+    with (
+        patched(Connections, reassure_waiting=lambda self: None),
+        patched(LeaderReadRounds, _is_overdue=lambda self: False),
+    ):
         yield
 
 
