@@ -242,6 +242,6 @@ def test_status_reports_no_quorum_loss_while_a_quorum_has_data(voters: str, quor
     assert not _has_lost_quorum(leaderless_summary(voters, intact=quorum, others=WIPED))
 
 
-@pytest.mark.parametrize(("voters", "quorum"), [("ABC", 2), ("ABCDE", 3)])
+@each_size
 def test_status_reports_quorum_loss_if_too_few_voters_have_data(voters: str, quorum: int) -> None:
     assert _has_lost_quorum(leaderless_summary(voters, intact=quorum - 1, others=WIPED))
