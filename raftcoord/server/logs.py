@@ -5,14 +5,17 @@ Modules log `event key=value key=value`. The formatters add the time, the level 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import re
 import sys
 import time
+from pathlib import Path
 from typing import Any, Final, TextIO
 
 from raftcoord.protocol.sanitize import escape_controls, escape_lines
+from raftcoord.runtime.output_relay import relay_standard_streams
 from raftcoord.runtime.redaction import format_redacted_traceback
 
 _PAIR: Final = re.compile(r"(\w+)=('(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|\S+)")
@@ -62,10 +65,24 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(entry, ensure_ascii=True)
 
 
-def configure_logging(level: str, style: str, stream: TextIO | None = None) -> None:
-    """Send this process's records at `level` and above to `stream` (default stderr), as "text" or "json"."""
+def configure_logging(level: str, style: str, stream: TextIO | None = None, *, data_dir: str = "") -> None:
+    """Send this process's records at `level` and above to `stream`, as "text" or "json".
+
+    The default is stderr. From then on, the standard streams never block, unless they are files on the file
+    system of `data_dir`, whose stall stops a replica anyway.
+    """
+    formatter = JsonFormatter() if style == "json" else TextFormatter()
+
+    def describe_gap(count: int) -> str:
+        record = logging.LogRecord(
+            __name__, logging.WARNING, "", 0, "log_lines_dropped count=%d", (count,), None
+        )
+        return formatter.format(record) + "\n"
+
+    if stream is None:
+        relay_standard_streams(describe_gap, _device_of(data_dir) if data_dir else None)
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
-    handler.setFormatter(JsonFormatter() if style == "json" else TextFormatter())
+    handler.setFormatter(formatter)
     root = logging.getLogger()
     for old in list(root.handlers):
         root.removeHandler(old)
@@ -73,3 +90,11 @@ def configure_logging(level: str, style: str, stream: TextIO | None = None) -> N
     root.setLevel(level.upper())
     # stderr may be closed, so a failed log write must neither raise nor print.
     logging.raiseExceptions = False
+
+
+def _device_of(directory: str) -> int | None:
+    """Return the file system of a directory, which need not exist yet."""
+    with contextlib.suppress(OSError):
+        path = Path(directory).absolute()
+        return next(each for each in (path, *path.parents) if each.exists()).stat().st_dev
+    return None
