@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.company_ca import Company
+from tests.support.company_ca import CLIENT_AUTH, SERVER_AUTH, Company, Issued, install
 from tests.support.scripts import run_script
 
 pytestmark = pytest.mark.slow
@@ -42,7 +42,10 @@ def test_server_ca_and_tls_client_ca_refuse_a_system_ca(tmp_path, prelude, keeps
     own.mkdir()
     public.mkdir()
     Company(own)
-    system_cas = Company(public).root_file
+    system_ca = Issued("system")
+    system_cas = install(public / "root.crt", system_ca.pem)
+    for name in ("server", "app"):
+        Issued(name, system_ca, SERVER_AUTH, CLIENT_AUTH).write(public / f"{name}.pem")
     quiet = "import warnings; warnings.filterwarnings('ignore', 'Monkey-patching ssl')"
     output = run_script(
         quiet, prelude, HANDSHAKES, OWN=str(own), PUBLIC=str(public), SSL_CERT_FILE=system_cas
