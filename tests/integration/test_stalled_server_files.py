@@ -1,10 +1,12 @@
-"""Replicas and a gateway keep serving while nothing reads their logs."""
+"""Replicas and a gateway keep serving while nothing reads their logs, or their certificate files stall."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
 import json
+import os
+import signal
 import subprocess
 import threading
 import uuid
@@ -12,10 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftcoord import Client, Lock, Queue, Variable
+from raftcoord import Client, LocalCluster, Lock, Queue, Variable
 from raftcoord.admin.observer import fetch_status
 from raftcoord.local.ports import reserve
 from tests.integration.processes import CLI
+from tests.support.company_ca import Company, flags_of
+from tests.support.gateway_process import GatewayProcess
 from tests.support.stalled_streams import StalledStream
 from tests.support.waiting import eventually
 
@@ -134,3 +138,28 @@ def test_lock_holder_and_http_workers_survive_restarts_with_unread_logs(tmp_path
         assert len(set(finished)) == len(finished)
         deployment.processes["gateway"].terminate()
         assert deployment.processes["gateway"].wait(60) == 0
+
+
+def test_replica_and_gateway_accept_tls_connections_while_their_certificate_file_stalls(tmp_path):
+    company = Company(tmp_path)
+    path = company.server["tls_cert"]
+    with (
+        LocalCluster(1, host="127.0.0.1", **company.server) as cluster,
+        GatewayProcess(cluster.address, *flags_of(company.server)) as gateway,
+    ):
+        gateway.token, gateway.tls = cluster.token, company.context()
+        os.mkfifo(tmp_path / "stalled")  # opening it blocks, as on a stalled mount
+        os.replace(tmp_path / "stalled", path)
+
+        def both_warn():
+            gateway.ok("variable/add", {"name": "calls"})
+            assert gateway.get("/metrics").status == 200
+            with Client(cluster.address, token=cluster.token) as client:
+                Variable("calls", client).add(1)
+            texts = gateway.log, cluster.logs(0), str(cluster.status(0, timeout=30))
+            return all(f"reading {path} has stalled" in text for text in texts)
+
+        assert eventually(both_warn)
+        os.kill(cluster.pid(0), signal.SIGTERM)
+        assert eventually(lambda: cluster.exit_code(0) == 0)
+        assert gateway.stop() == 0
