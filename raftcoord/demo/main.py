@@ -49,7 +49,7 @@ def run_demo() -> bool:
         console.print(f"Started three replicas at {cluster.address}. Starting {WORKERS} worker processes.")
         console.print("Their jobs raise numbers to a power, increment a counter and drain a queue.\n")
         with (
-            Client(cluster.address, name="director", session_ttl="5s", token=""),
+            Client(cluster.address, name="director", session_ttl="5s", pause_max=0, token=""),
             get_context("spawn").Pool(WORKERS, connect, (cluster.address,)) as pool,
         ):
             for number, part in enumerate(PARTS, start=1):

@@ -16,7 +16,9 @@ class Probe:
     """Writes a variable in a loop on a background thread, and times every call."""
 
     def __init__(self, address: str) -> None:
-        self._client = Client(address, name="probe", session_ttl="5s", token="", set_as_default=False)
+        self._client = Client(
+            address, name="probe", session_ttl="5s", pause_max=0, token="", set_as_default=False
+        )
         self._stop = threading.Event()
         self._changed = threading.Condition()
         self._calls: list[tuple[float, float]] = []  # start and end time of each call

@@ -23,7 +23,7 @@ class Report(NamedTuple):
 def connect(address: str) -> None:
     """Initialize a worker process and create its default client."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles Ctrl-C
-    Client(address, name=multiprocessing.current_process().name, session_ttl="5s", token="")
+    Client(address, name=multiprocessing.current_process().name, session_ttl="5s", pause_max=0, token="")
 
 
 def work(task: Callable[[int], Any], number: int) -> Report:

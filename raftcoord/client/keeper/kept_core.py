@@ -1,0 +1,141 @@
+"""The core and the session of a client with `pause_max`. Other clients never import this package."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from typing import Any, Final
+
+from raftcoord.client import green
+from raftcoord.client.addresses import KnownReplicas
+from raftcoord.client.core import Core
+from raftcoord.client.keeper.launcher import current_launcher, report
+from raftcoord.client.keeper.table import Slot
+from raftcoord.client.session.leader_discovery import Welcome
+from raftcoord.client.session.state import ClientSession
+from raftcoord.client.token_source import TokenSource
+from raftcoord.protocol.errors import NotConnected, SessionLost
+from raftcoord.protocol.sessions import NONCE_BYTES
+
+PAUSE_MIN_S: Final = 0.05  # a tick that is this late means a pause
+_HELP_BELOW: Final = 0.6  # of the TTL. A running client renews its session when two thirds are left
+_TICKS_PER_TTL: Final = 15  # so a pause shows before that margin is used up
+_TICK_MIN_S: Final = 0.02
+_TICK_MAX_S: Final = 1.0
+_NEVER_S: Final = 1e9
+
+
+class KeptSession(ClientSession):
+    """A session that also counts the keeper's renewals. `renewed_at` counts only the client's own."""
+
+    def __init__(self, nonce: bytes, ttl_s: float, pause_max_s: float) -> None:
+        super().__init__(nonce, ttl_s)
+        self.slot: Slot | None = None
+        self.renewed_at = self._overdue_at = 0.0
+        self._pause_max_s, self._has_expired = pause_max_s, False
+        self._lock = green.native_rlock()
+
+    def renew(self, sent_at: float, now: float) -> None:
+        with self._lock:
+            if not self.expires_at or self._is_unexpired(now):
+                self.renewed_at = max(self.renewed_at, sent_at)
+                self.expires_at = max(self.expires_at, sent_at + self.ttl_s)
+                self.schedule_help(self._overdue_at)
+
+    def schedule_help(self, overdue_at: float) -> None:
+        """Ask the keeper for renewals, if the TTL runs short and this is not called again by `overdue_at`."""
+        with self._lock:
+            self._overdue_at = overdue_at
+            if self.slot is not None:
+                needed_at = max(self.renewed_at + (1 - _HELP_BELOW) * self.ttl_s, overdue_at)
+                self.slot.schedule(needed_at, 0 if self._has_expired else self.renewed_at + self._pause_max_s)
+
+    def is_alive(self, now: float) -> bool:
+        return self.id != 0 and not self.lost and (now < self.expires_at or self._is_unexpired(now))
+
+    def _is_unexpired(self, now: float) -> bool:
+        """Adopt the keeper's latest renewal, or else let the session expire for good (invariant 2)."""
+        # Without the lock and the flag: a thread finds the session expired, so its release sends nothing;
+        # then a late renewal arrives, and the lock stays held with no holder.
+        with self._lock:
+            if self.expires_at and not self._has_expired:
+                self.expires_at = max(self.expires_at, self.slot.kept_until if self.slot else 0)
+                self._has_expired = now >= self.expires_at
+                self.schedule_help(self._overdue_at)
+            return not self._has_expired and now < self.expires_at
+
+
+class KeptCore(Core):
+    """A core whose event loop keeps showing the keeper that it is running, until `close`."""
+
+    def __init__(self, replicas: KnownReplicas, token: TokenSource, pause_max_s: float, **more: Any) -> None:
+        self._pause_max_s, self._timeout_s = pause_max_s, more["timeout_s"]
+        super().__init__(replicas, token, **more)
+        self._token, self._name, self._launcher = token, more["name"], current_launcher()
+        self._free_slot: weakref.finalize[[Slot], asyncio.TimerHandle] | None = None
+        self._tick_due_at, self._paused_s = self._runtime.clock.now(), 0.0
+        self.dispatcher.before_sweep = self._note_pause  # a timeout may be handled before the tick
+        self._tick()
+
+    def _new_session(self) -> ClientSession:
+        self._kept = KeptSession(self._runtime.rng.token(NONCE_BYTES), self._ttl_s, self._pause_max_s)
+        return self._kept
+
+    def _tick(self) -> None:
+        self._note_pause()
+        tick_s = min(max(min(self._kept.ttl_s, self._timeout_s) / _TICKS_PER_TTL, _TICK_MIN_S), _TICK_MAX_S)
+        self._tick_timer = self._timer.call_later(tick_s, self._tick)
+        self._tick_due_at = self._runtime.clock.now() + tick_s
+        self._kept.schedule_help(self._tick_due_at + PAUSE_MIN_S)
+        self._launcher.supervise(self._kept.ttl_s)
+
+    def _note_pause(self) -> None:
+        """Keep invariant 4."""
+        now = self._runtime.clock.now()
+        if (pause_s := now - self._tick_due_at) >= PAUSE_MIN_S:
+            self._tick_due_at = now
+            self._paused_s += pause_s
+            self.dispatcher.extend_deadlines(pause_s)
+
+    async def connect(self, timeout_s: float) -> None:
+        paused_before_s = self._paused_s
+        try:
+            await super().connect(timeout_s)
+        except NotConnected:
+            self._note_pause()
+            if timeout_s != self._timeout_s or self._paused_s == paused_before_s:
+                raise
+            await super().connect(min(timeout_s, self._paused_s - paused_before_s))
+
+    def _attach(self, welcome: Welcome, session: ClientSession) -> None:
+        """Give the session a slot, and tell the keeper what has just worked for this client."""
+        kept, replicas = self._kept, self._replicas
+        super()._attach(welcome, session)
+        if kept.slot is None and not kept.lost and (slot := self._launcher.take_slot()) is not None:
+            # A closed or collected loop is not a busy one. It drops its timers, which is its only notice.
+            self._free_slot = weakref.finalize(self.loop.call_later(_NEVER_S, int), self._launcher.free, slot)
+            self._free_slot.atexit, kept.slot = False, slot
+        if kept.slot is not None and not kept.lost:
+            target = {
+                "ttl_s": kept.ttl_s,
+                "leader": welcome.connection.address,
+                "learned": (replicas.all, replicas.cluster),
+                "file": replicas.learned.file,
+                "token": self._token.describe(),
+            }
+            if not kept.slot.open([kept.id, kept.nonce.hex(), self._name, target]):
+                report("the client's addresses and paths are too long")
+            kept.schedule_help(self._tick_due_at + PAUSE_MIN_S)
+
+    def _end_session(self, reason: str, error: SessionLost) -> None:
+        if self._free_slot is not None and (watched := self._free_slot.peek()):
+            self._free_slot()
+            watched[0].cancel()
+        if self.is_closing:
+            self._tick_timer.cancel()
+        super()._end_session(reason, error)
+
+    def _stall_advice(self) -> str:
+        if self._runtime.clock.now() >= self._kept.renewed_at + self._pause_max_s:
+            return f"The stall exceeded pause_max ({self._pause_max_s:g} s)"
+        return "pause_max did not help: the process was stopped, or its keeper failed or was too slow"

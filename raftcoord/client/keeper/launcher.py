@@ -1,0 +1,83 @@
+"""Starts this process's keeper, starts it again if it ends, and hands out the slots of its table."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Final
+
+from raftcoord.client import forking, green
+from raftcoord.client.keeper.table import SERIALS, SLOTS_MAX, TABLE_BYTES, Slot
+from raftcoord.client.logs import get_logger
+from raftcoord.runtime.clock import MonotonicClock
+from raftcoord.runtime.posix.companion import Companion
+
+logger = get_logger(__name__)
+
+_RESTART_DELAY_MAX_S: Final = 600.0
+_CHECK_EVERY_S: Final = 1.0
+_IMPORT_DELAY_MAX_S: Final = 0.5
+
+
+class Launcher:
+    """One process's end of its keeper. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._generation = forking.current_generation()
+        self._companion: Companion | None = None
+        self._free_indexes = list(reversed(range(SLOTS_MAX)))
+        self._serials = itertools.count()
+        self._check_at, self._start_at, self._restart_delay_s = 0.0, 0.0, _CHECK_EVERY_S
+        self._lock = green.native_rlock()
+
+    def supervise(self, ttl_s: float) -> None:
+        """Log the keeper's problems, and start it if necessary (invariant 5)."""
+        with self._lock:
+            try:
+                problem = self._check(MonotonicClock.now(), ttl_s)
+            except (OSError, ValueError) as error:
+                problem = f"it cannot run: {error}"
+        if problem:  # without the lock, because a log handler may use a client
+            report(problem)
+
+    def _check(self, now: float, ttl_s: float) -> str:
+        if now < self._check_at:
+            return ""
+        self._check_at = now + _CHECK_EVERY_S
+        if self._companion is not None and self._companion.lifeline >= 0:
+            return self._companion.read_problem()
+        if now >= self._start_at:
+            self._start_at = now + self._restart_delay_s
+            self._restart_delay_s = min(2 * self._restart_delay_s, _RESTART_DELAY_MAX_S)
+            self._companion = self._companion or Companion(TABLE_BYTES)
+            self._companion.start(f"{__package__}.process", min(ttl_s / 20, _IMPORT_DELAY_MAX_S))
+            forking.watch(self, self._companion.lifeline)
+        return ""
+
+    def take_slot(self) -> Slot | None:
+        """Return an unused slot, or None if there is no table or it is full."""
+        with self._lock:
+            if self._companion is None:
+                return None
+            if self._free_indexes:
+                serial = next(self._serials) % (SERIALS - 1) + 1
+                return Slot(self._companion.memory, self._free_indexes.pop(), serial)
+        report(f"it keeps at most {SLOTS_MAX} sessions")
+        return None
+
+    def free(self, slot: Slot) -> None:
+        """Take a slot back, once. It takes no lock, because the garbage collector may call it."""
+        if self._generation == forking.current_generation():  # invariant 8
+            slot.close()
+            self._free_indexes.append(slot.index)
+
+
+def report(problem: str) -> None:
+    logger.warning("keeper_failed text=%r", f"the keeper may not protect a pause: {problem}")
+
+
+_launchers: Final[dict[int, Launcher]] = {}  # by fork generation
+
+
+def current_launcher() -> Launcher:
+    generation = forking.current_generation()
+    return _launchers.get(generation) or _launchers.setdefault(generation, Launcher())

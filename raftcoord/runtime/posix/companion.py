@@ -1,0 +1,118 @@
+"""A companion process on Linux, which shares memory with its owner and stays out of the application's way.
+
+Invariants:
+  1. It is not the owner's child, unless the owner adopts orphans, as PID 1 does. So `os.wait` ignores it.
+  2. It blocks all signals, and closes all of the owner's files and pipes.
+  3. The owner never writes to the lifeline, because an application may have restored SIGPIPE.
+  4. gevent and debuggers patch the standard modules, so this module calls `posix` and `_socket` directly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import select
+import signal
+import sys
+from typing import Any, Final
+
+from raftcoord.runtime.standard_streams import reserve_standard_descriptors
+
+# The companion's descriptors. Standard error is the lifeline too. A descriptor of the owner's /proc/self/stat
+# cannot come to mean another process, as a PID can.
+_MEMORY, _LIFELINE, _OWNER_STAT = 0, 1, 3
+# A short script is over before the import, which is most of the cost.
+_BOOT: Final = """# {module}
+import posix
+if posix.fork():
+    posix._exit(0)
+import os, select, sys
+os.closerange(4, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+if not select.select([1], [], [], {delay_s})[0]:
+    sys.path[:] = sys.argv[1:]
+    from {module} import main
+    main()
+"""
+_posix: Final[Any] = sys.modules.get("posix")
+
+
+class Companion:
+    """The owner's end. `lifeline` is a socket whose other end only the companion holds, or else -1."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        reserve_standard_descriptors()
+        create = getattr(os, "memfd_create", None)  # a Python that was built for an old glibc lacks it
+        self._file = (
+            create("raftcoord") if create else os.open("/dev/shm", _posix.O_TMPFILE | os.O_RDWR, 0o600)
+        )
+        os.ftruncate(self._file, memory_bytes)
+        self.memory, self.lifeline = mmap.mmap(self._file, memory_bytes), -1
+
+    def start(self, module: str, delay_s: float) -> None:
+        """Run `main` of one of this package's modules after `delay_s`. Raises OSError."""
+        package_root = __file__.rsplit(os.sep, __name__.count(".") + 1)[0]
+        paths = [path for path in sys.path if isinstance(path, str)]
+        options = "-ISBc" if sys.dont_write_bytecode else "-ISc"
+        command = [
+            _interpreter(),
+            options,
+            _BOOT.format(module=module, delay_s=delay_s),
+            *paths,
+            package_root,
+        ]
+        ours, theirs = sys.modules["_socket"].socketpair()
+        with contextlib.closing(ours), contextlib.closing(theirs), open("/proc/self/stat", "rb") as stat:
+            sources = self._file, theirs.fileno(), theirs.fileno(), stat.fileno()
+            actions = [(_posix.POSIX_SPAWN_DUP2, source, target) for target, source in enumerate(sources)]
+            pid = _posix.posix_spawn(
+                command[0],
+                command,
+                os.environ.copy(),
+                file_actions=actions,
+                setsigmask=signal.valid_signals(),
+            )
+            ours.setblocking(False)
+            self.lifeline = ours.detach()
+        with contextlib.suppress(ChildProcessError):  # the application ignores or handles SIGCHLD
+            _posix.waitpid(pid, 0)
+
+    def read_problem(self) -> str:
+        """Return the last line that the companion has written since the previous call, if any."""
+        try:
+            output = os.read(self.lifeline, 64 * 1024)
+        except BlockingIOError:
+            return ""
+        if not output:
+            lifeline, self.lifeline = self.lifeline, -1
+            _posix.close(lifeline)
+        return output.decode(errors="replace").strip().rpartition("\n")[2] or "its process has ended"
+
+
+def _interpreter() -> str:
+    """Return a Python to start. In uWSGI or a frozen application, `sys.executable` is another program."""
+    if os.path.basename(sys.executable or "").startswith("python"):
+        return sys.executable
+    return f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
+
+
+class Owner:
+    """The companion's end. `is_gone` says whether `is_running` has found that the owner has exited."""
+
+    def __init__(self) -> None:
+        _posix.set_blocking(_LIFELINE, False)
+        self.memory, self.is_gone = mmap.mmap(_MEMORY, 0), False
+
+    def is_running(self) -> bool:
+        """Whether the owner has neither exited, nor been stopped by a signal or a debugger."""
+        state = b"X"
+        with contextlib.suppress(OSError, IndexError):
+            state = _posix.pread(_OWNER_STAT, 4096, 0).rpartition(b")")[2].split()[0]
+        # The lifeline alone would miss an owner whose forked child lives, and the state would miss `exec`.
+        self.is_gone = state in b"XZ" or bool(select.select([_LIFELINE], [], [], 0)[0])
+        return not self.is_gone and state not in b"Tt"
+
+    def report(self, problem: str) -> None:
+        """Send a line for `Companion.read_problem`, unless too many are unread."""
+        with contextlib.suppress(OSError):
+            os.write(_LIFELINE, f"{problem}\n".encode(errors="replace"))
