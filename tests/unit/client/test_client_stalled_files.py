@@ -159,10 +159,10 @@ async def test_subscriber_falls_back_to_the_open_connection(mount, token_file, t
             sub = await aio.Sub("news", client=client, read_from_followers=True)
             mount.path = token_file
             for number in range(3):
-                getting = asyncio.create_task(sub.get(20))
+                getting = asyncio.create_task(sub.get())
                 await let_pass(0.1)
                 await aio.Pub("news", client=client).put(number)
-                assert await getting == number
+                assert await asyncio.wait_for(getting, 20) == number
             assert mount.reads == 1
 
 
