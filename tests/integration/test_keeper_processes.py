@@ -1,0 +1,262 @@
+"""Real applications with `pause_max`: busy holders keep their locks, and never meet their keeper."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import time
+
+import psutil
+import pytest
+
+from jepsen_tests.releases import is_in_git_history, unpack
+from raftcoord import Admin, Client, LocalCluster, Lock
+from tests.integration.processes import CLI
+from tests.support.debugger import run_under_debugger
+from tests.support.loopback import free_addresses
+from tests.support.strict_run import WARNING_OPTIONS
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a keeper")]
+
+TTL_S = 4
+PRELUDE = f"""
+import asyncio, ctypes, gc, os, signal, sys, time, raftcoord
+from raftcoord import aio
+TTL_S, NAME = {TTL_S}, sys.argv[-1]
+def busy(ttls=2):
+    ctypes.PyDLL(None).sleep(ttls * TTL_S)
+"""
+BUSY_HOLDER = """
+with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME, fenced=True):
+    print("held")
+    busy()
+    raftcoord.Variable(NAME).set(1)
+print("kept")
+"""
+
+
+@pytest.fixture
+def start(cluster, tmp_path):
+    """Run source text as an application whose deployment has set the variable."""
+
+    def start_application(source, name="job", *, first="", env=None, **options):
+        (path := tmp_path / f"{name.replace(' ', '_')}.py").write_text(
+            first + PRELUDE + textwrap.dedent(source)
+        )
+        variables = {"RAFTCOORD_ADDRESS": cluster.address, "RAFTCOORD_PAUSE_MAX": "10m", **(env or {})}
+        process = subprocess.Popen(
+            [sys.executable, *WARNING_OPTIONS, "-u", path, f"{tmp_path.name}/{name}"],
+            env=os.environ | variables,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=tmp_path,
+            start_new_session=True,
+            **options,
+        )
+        stack.enter_context(process)
+        stack.callback(kill_group, process)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield start_application
+
+
+def kill_group(process):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+def keepers_of(process):
+    found = []
+    for each in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if os.getsid(each.pid) == process.pid and "keeper.process" in " ".join(each.cmdline()):
+                found.append(each)
+    return found
+
+
+def test_busy_holders_keep_their_locks_on_every_host(start):
+    blocked_loop = """
+        async def main():
+            async with aio.Client(session_ttl=TTL_S, timeout=TTL_S), aio.Lock(NAME, fenced=True):
+                writes = asyncio.gather(*(aio.Variable(NAME).add() for _ in range(3)))
+                await asyncio.sleep(0)
+                print("held")
+                time.sleep(2 * TTL_S)
+                assert await writes == [1, 2, 3]
+            print("kept")
+        asyncio.run(main())
+    """
+    forked = f"""
+with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME + " of the parent"):
+    if not (pid := os.fork()):
+{textwrap.indent(BUSY_HOLDER, " " * 8)}
+        os._exit(0)
+    busy()
+    assert os.waitpid(pid, 0)[1] == 0
+"""
+    holders = {
+        "gevent": start(BUSY_HOLDER, "green", first="from gevent import monkey; monkey.patch_all()"),
+        "embedded": start(BUSY_HOLDER, "embedded", first="import sys; sys.executable = None"),
+        "no memfd": start(BUSY_HOLDER, "old", first="import os; vars(os).pop('memfd_create', 0)"),
+        "blocked loop": start(blocked_loop, "blocked"),
+        "forked": start(forked, "forked"),
+    }
+    outcomes = {host: (holder.stdout.read(), holder.wait()) for host, holder in holders.items()}
+    assert outcomes == dict.fromkeys(holders, ("held\nkept\n", 0))
+
+
+def test_spawned_worker_inherits_the_argument(start):
+    source = """
+        import multiprocessing
+        def work():
+            with raftcoord.Lock(NAME) as lock:
+                return type(raftcoord.get_client().aio._cores.own).__name__, lock.client._pause_max_s
+        if __name__ == "__main__":
+            context = multiprocessing.get_context("spawn")
+            for pause_max in 90, None:
+                with raftcoord.Client(pause_max=pause_max), context.Pool(1) as pool:
+                    print(*pool.apply(work))
+    """
+    assert start(source, env={"RAFTCOORD_PAUSE_MAX": ""}).stdout.read() == "KeptCore 90.0\nCore 0\n"
+
+
+def test_busy_holder_keeps_its_lock_through_a_failover_and_loses_it_when_killed(start, tmp_path):
+    source = """
+        with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock("job") as lock:
+            os.chdir("/")
+            print("held")
+            busy(3)
+            print(lock.fence > 0)
+            busy(100)
+    """
+    with LocalCluster(3) as three, Client(three, pause_max=0) as client:
+        token = Admin(three.address, secret=three.secret).add_token("app", write=["*"])
+        (tmp_path / "token").write_text(token)
+        holder = start(source, env={"RAFTCOORD_ADDRESS": three.address, "RAFTCOORD_TOKEN_FILE": "token"})
+        assert holder.stdout.readline() == "held\n"
+        assert not Lock("job", client).acquire(timeout=TTL_S)
+        [keeper] = keepers_of(holder)
+        assert token not in " ".join([*keeper.cmdline(), *keeper.environ().values()])
+        three.kill(three.leader())
+        assert holder.stdout.readline() == "True\n"
+        holder.kill()
+        assert Lock("job", client).acquire(timeout=60)
+
+
+@pytest.mark.skipif(not is_in_git_history("0.13.0"), reason="needs a git checkout")
+def test_busy_holder_keeps_its_lock_on_a_replica_of_an_earlier_release(start, tmp_path):
+    listen, peer = free_addresses(2)
+    flags = "--name=r1", f"--data-dir={tmp_path}/data", f"--listen={listen}", f"--peer=r1={peer}"
+    command = [sys.executable, "-m", "raftcoord", "serve", *flags, "--ops-listen="]
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    with subprocess.Popen(command, cwd=unpack("0.13.0", tmp_path), **quiet) as replica:
+        try:
+            assert start(BUSY_HOLDER, env={"RAFTCOORD_ADDRESS": listen}).stdout.read() == "held\nkept\n"
+        finally:
+            replica.kill()
+
+
+def test_holders_that_are_gone_lose_their_locks(start, client, tmp_path):
+    held = "raftcoord.Client(session_ttl=TTL_S); raftcoord.Lock(NAME).acquire(); print('held')\n"
+    on_loop = """
+async def main():
+    client = aio.Client(session_ttl=TTL_S, set_as_default=False)
+    await aio.Lock(NAME, client=client).acquire()
+    print("held")
+    return client
+"""
+    sources = {
+        "stopped": held + "os.kill(os.getpid(), signal.SIGSTOP)",
+        "killed": held + "os.kill(os.getpid(), signal.SIGKILL) if ctypes.PyDLL(None).fork() else busy(100)",
+        "replaced": held + "os.execv(sys.executable, [sys.executable, '-c', 'input()'])",
+        "closed loop": on_loop + "client = asyncio.run(main()); input()",
+        "dropped loop": on_loop
+        + "asyncio.new_event_loop().run_until_complete(main()); gc.collect(); input()",
+    }
+    holders = {name: start(source, name, stderr=subprocess.DEVNULL) for name, source in sources.items()}
+    assert [holder.stdout.readline() for holder in holders.values()] == ["held\n"] * len(holders)
+    for name in holders:
+        with Lock(f"{tmp_path.name}/{name}", client).hold(timeout=60):
+            pass
+
+
+def test_application_does_not_meet_its_keeper(start):
+    source = """
+        import contextlib
+        for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP:
+            signal.signal(number, lambda *_: None)
+        with raftcoord.Client(), raftcoord.Lock(NAME):
+            os.close(int(os.environ["READY"]))
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+            with contextlib.suppress(ChildProcessError):
+                print(os.wait())
+            print("no child")
+            input()
+    """
+    ready, inherited = os.pipe()
+    app = start(source, env={"READY": str(inherited)}, stderr=subprocess.PIPE, pass_fds=[inherited])
+    os.close(inherited)
+    with open(ready) as pipe:
+        assert (app.stdout.readline(), pipe.read(), app.stderr.read()) == ("no child\n", "", "")
+    [keeper] = keepers_of(app)
+    for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP:
+        os.killpg(app.pid, number)
+    time.sleep(0.3)
+    assert keepers_of(app) == [keeper]
+    app.communicate("\n")
+    assert eventually(lambda: not keepers_of(app))
+
+
+def test_killed_keeper_is_logged_and_replaced(start):
+    source = """
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME):
+            print("held")
+            input()
+            busy()
+        print("kept")
+    """
+    app = start(source, stderr=subprocess.PIPE)
+    assert app.stdout.readline() == "held\n"
+    [keeper] = keepers_of(app)
+    keeper.kill()
+    assert "its process has ended" in app.stderr.readline()
+    assert eventually(lambda: keepers_of(app) not in ([], [keeper]))
+    assert app.communicate("\n") == ("kept\n", "")
+
+
+def test_keeper_that_cannot_start_costs_a_warning(start):
+    source = "with raftcoord.Client(), raftcoord.Lock(NAME): print('held')"
+    app = start(source, first="import sys; sys.executable = '/missing/python3'", stderr=subprocess.PIPE)
+    out, err = app.communicate()
+    assert (out, "keeper_failed" in err, "/missing/python3" in err) == ("held\n", True, True)
+
+
+def test_program_without_the_option_imports_and_starts_nothing(start):
+    source = """
+        with raftcoord.Client(), raftcoord.Lock(NAME):
+            print([name for name in sys.modules if "keeper" in name or "companion" in name])
+            input()
+    """
+    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""})
+    assert (app.stdout.readline(), keepers_of(app)) == ("[]\n", [])
+
+
+def test_command_line_starts_no_keeper_and_passes_the_variable_on(start):
+    command = [*CLI, "lock", "command", "--", "sh", "-c", "echo $RAFTCOORD_PAUSE_MAX; read line"]
+    app = start(f"os.execv(sys.executable, {command})")
+    assert (app.stdout.readline(), keepers_of(app)) == ("10m\n", [])
+
+
+def test_keeper_works_under_a_debugger(cluster, tmp_path):
+    (tmp_path / "app.py").write_text(PRELUDE + BUSY_HOLDER)
+    variables = {"RAFTCOORD_ADDRESS": cluster.address, "RAFTCOORD_PAUSE_MAX": "10m"}
+    done = run_under_debugger("app.py", cwd=tmp_path, **variables)
+    assert (done.code, "kept" in done.output, done.children) == (0, True, [])
