@@ -25,8 +25,8 @@ class RWLock(SyncLeaseHandle):
     The lock is fair: calls are served in arrival order, and consecutive readers are admitted together, so
     neither readers nor writers starve. Several threads can share one handle.
 
-    It is not reentrant. A thread that holds a read lock deadlocks if it asks for the write lock, or asks for
-    another read lock while a writer is waiting.
+    A thread can nest `read` blocks. Otherwise the lock is not reentrant: a thread that holds a read lock
+    deadlocks if it asks for the write lock, or calls `acquire_read` while a writer is waiting.
 
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
@@ -64,6 +64,9 @@ class RWLock(SyncLeaseHandle):
 
     def read(self, timeout: Timeout = None) -> SyncBlock[RWLock]:
         """Hold a read lock for a `with` block, or for each call of a decorated function.
+
+        Inside another `read` block of this thread, a block without a timeout does not wait for a writer. It
+        shares the outer block's grant and fencing token instead.
 
         Args:
             timeout: how long to wait for the lock; None waits indefinitely.

@@ -11,7 +11,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from msgspec.structs import replace
+
 from raftcoord import aio
+from raftcoord.client.lease_handle import Block
 from raftcoord.objects.lock import operations as ops
 from raftcoord.protocol.errors import Code, NotHolder, RaftcoordError
 from raftcoord.protocol.operation import Operation
@@ -248,6 +251,41 @@ async def _read_lock(caller: Caller, step: Step, value: str) -> None:
     await hold_and_release(caller, step, granted, lock, "release")
 
 
+async def _nested_read(caller: Caller, step: Step, value: str) -> None:
+    """Enter `step.count` read blocks inside a first one. With an even count, the outermost ends first.
+
+    Blocks that share a grant count as one holder, from the first entry to the last exit. Only those two calls
+    are confirmed by the store, so the calls in between get record kinds that the history check ignores.
+    """
+    objects = caller.objects  # these blocks belong to the calling task; `sync_blocks.py` nests on threads
+    opened: list[tuple[aio.RWLock, Block[aio.RWLock], Record]] = []
+
+    def is_shared(granted: Record) -> bool:
+        return any(other.result == granted.result for _, _, other in opened)
+
+    for level in range(1 + step.count):
+        lock = objects.checkout_handle(lambda on_lost: aio.RWLock(step.name, objects.client, on_lost=on_lost))
+        entry = replace(step, timeout_ms=None) if level else step
+        block = lock.read(step_timeout_s(entry))
+        granted = await caller.call_inline(entry, "acquire_read", entry.timeout_ms != 0, block.__aenter__())
+        if not succeeded(granted):
+            objects.return_handle(lock)
+            break
+        record_grant(granted, lock)
+        if is_shared(granted):
+            granted.kind = "share_read"
+        opened.append((lock, block, granted))
+        await asyncio.sleep(step.hold_ms / 1000 / (1 + step.count))
+    while opened:
+        lock, block, granted = opened.pop(-1 if step.count % 2 else 0)
+        kind = "release" if succeeded(granted) and not is_shared(granted) else "end_share"
+        ended = await caller.call_inline(step, kind, granted.result, block.__aexit__(None, None, None))
+        if isinstance(ended.result, NotHolder):
+            caller.fail("locks", f"leaving a read block failed: {ended.result}")
+        check_release(caller, ended, lock)
+        objects.return_handle(lock)
+
+
 async def _write_lock(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.RWLock, step.name)
     work = lock.acquire_write(timeout=step_timeout_s(step))
@@ -299,6 +337,7 @@ _THEMES: Final = (
         _NAMES,
         (
             Call("read_lock", 6, _read_lock, waits=True, hold_ms=HOLDS_MS),
+            Call("nested_read", 3, _nested_read, waits=True, cancelled=False, hold_ms=HOLDS_MS),
             Call("write_lock", 4, _write_lock, waits=True, hold_ms=HOLDS_MS),
             Call("rwlock_status", 1, _rwlock_status),
         ),

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import raftcoord
-from raftcoord.protocol.errors import CallTimeout, RaftcoordError
+from raftcoord.protocol.errors import CallTimeout, NotHolder, RaftcoordError
 from raftcoord.simulator.caller import Caller, step_timeout_s
 from raftcoord.simulator.client_objects import numeric_suffix
 from raftcoord.simulator.kind import Call
@@ -36,11 +36,15 @@ def _hold(
         with make_context() as held:
             _finish_record(caller, acquire_record, held.fence)
             call(asyncio.sleep(step.hold_ms / 1000))
+            if kind == "acquire_read":
+                _read_again(held)
             release_record = caller.host.new_record(caller.thread, release, step.name, acquire_record.result)
         _finish_record(caller, release_record)
     except CallTimeout:
         _finish_record(caller, acquire_record, outcome=Outcome.FAILED)
-    except RaftcoordError:  # the grant was lost, or the outcome is unknown
+    except RaftcoordError as error:  # the grant was lost, or the outcome is unknown
+        if isinstance(error, NotHolder):
+            caller.fail("locks", f"leaving a block failed: {error}")
         _finish_record(caller, release_record or acquire_record, outcome=Outcome.UNKNOWN)
 
 
@@ -60,6 +64,12 @@ def _lock(client: Any, step: Step) -> Any:
 
 def _reader(client: Any, step: Step) -> Any:
     return raftcoord.RWLock(step.name, client).read(step_timeout_s(step))
+
+
+def _read_again(held: Any) -> None:
+    """Enter a nested read block, which must not wait for a writer that has arrived meanwhile."""
+    with raftcoord.RWLock(held.name, held.client).read():
+        pass
 
 
 def _semaphore(client: Any, step: Step) -> Any:

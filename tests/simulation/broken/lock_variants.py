@@ -10,7 +10,9 @@ import msgspec
 
 from raftcoord.client import fencing
 from raftcoord.machine.outcome import OK, Result
+from raftcoord.objects.lock import handle
 from raftcoord.objects.lock.operations import Acquire, Release
+from raftcoord.objects.lock.read_blocks_handle import Share
 from raftcoord.objects.lock.state import Lock, Locks
 from tests.simulation.broken.registry import patched, variant
 
@@ -41,6 +43,23 @@ def fence_checked_only_by_client() -> Iterator[None]:
 def release_overtakes_pipeline() -> Iterator[None]:
     """A fenced lock is released before the holder's pipelined writes are sent."""
     with patched(fencing, for_buffered_write=lambda core, flush: fencing.for_write()):
+        yield
+
+
+# Nested reads.
+
+
+@variant
+def nested_read_waits_for_writer() -> Iterator[None]:
+    """A nested read block waits behind a writer, which waits for the outer block."""
+    with patched(handle, find_lender=lambda lock: None):
+        yield
+
+
+@variant
+def shared_grant_released_by_first_block() -> Iterator[None]:
+    """The first read block to end releases a shared grant, and a writer runs beside the other blocks."""
+    with patched(Share, leave=lambda share: True):
         yield
 
 
