@@ -16,7 +16,6 @@ TESTED_IN_ISOLATION = {
     "election safety": "test_raft_checks.py",
     "nothing is left of ended clients": "test_world_checks.py",
     "one cluster serves": "test_world_checks.py",
-    "one holder": "test_history_checks.py",
     "progress": "test_world_checks.py",
     "real time": "test_oracle.py",
     "replicated entries are durable": "test_raft_checks.py",
