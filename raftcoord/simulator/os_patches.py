@@ -288,6 +288,7 @@ def with_os_patches() -> Iterator[None]:
             ),
             (last_failure, "traceback", SimpleNamespace(walk_tb=_walk_fixed_traceback)),
             (TokenSource, "find", _token),
+            (TokenSource, "has_files", False),
             (viewer, "asyncio", loops),
             (api, "asyncio", loops),
             (sys, "stdout", _PerThreadStream("stdout")),

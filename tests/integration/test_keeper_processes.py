@@ -136,8 +136,9 @@ def test_busy_holder_keeps_its_lock_through_a_failover_and_loses_it_when_killed(
             print(lock.fence > 0)
             busy(100)
     """
-    with LocalCluster(3) as three, Client(three, pause_max=0) as client:
+    with LocalCluster(3) as three, contextlib.ExitStack() as stack:
         token = Admin(three.address, secret=three.secret).add_token("app", write=["*"])
+        client = stack.enter_context(Client(three.address, token=token))
         (tmp_path / "token").write_text(token)
         holder = start(source, env={"RAFTCOORD_ADDRESS": three.address, "RAFTCOORD_TOKEN_FILE": "token"})
         assert holder.stdout.readline() == "held\n"

@@ -166,7 +166,10 @@ async def _copy_with_progress(
         while True:
             await asyncio.sleep(PROGRESS_EVERY_S)
             done = min(copier.report.handled, total)
-            echo_best_effort(f"{done:,} of {total:,} objects and items ({100 * done // total} %)", sys.stderr)
+            line = f"{done:,} of {total:,} objects and items ({100 * done // total} %)"
+            await asyncio.to_thread(
+                echo_best_effort, line, sys.stderr
+            )  # a full pipe must not stop keepalives
 
     progress = start_background(show())
     try:
