@@ -1,8 +1,8 @@
 """Standard streams that keep a server running while their reader or their file system has stalled.
 
 A log collector that is down, a paused terminal or a stalled mount blocks each write, and with it the event
-loop. So a thread does the writing. `O_NONBLOCK` is no alternative: other processes share that flag, and
-regular files ignore it.
+loop. So a thread makes every write that could block. `O_NONBLOCK` is no alternative: other processes share
+that flag, and regular files ignore it.
 
 Invariants:
   1. A write returns once its data has reached the descriptor, so a crash loses no line. But it waits at most
@@ -34,18 +34,20 @@ WRITE_WAIT_S: Final = 0.005
 BACKLOG_MAX: Final = 10_000  # writes; each is a line, or a log record with its traceback
 # The steps of an exit: how many writes to keep, and how long to wait for them (invariant 4).
 EXIT_STEPS: Final = ((BACKLOG_MAX, 3.0), (10, 2.0))
+_NO_WAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)  # `O_NONBLOCK` for a single write, on Linux
 
 _relays: Final[list[_Relay]] = []
 
 
 class _Relay(io.FileIO):
-    """A descriptor whose writes are made by a thread. Raises RuntimeError if the thread cannot start."""
+    """A descriptor whose writes never block. Raises RuntimeError if the thread cannot start."""
 
     def __init__(self, descriptor: int, describe_gap: Callable[[int], str]) -> None:
         super().__init__(descriptor, "w", closefd=False)
         # Each write's data, the number of lines before it, and a lock that is held until it is done.
         self._backlog: SimpleQueue[tuple[bytes, int, threading.Lock]] = SimpleQueue()
         self._lines = 0
+        self._is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._latest = threading.Lock()
         threading.Thread(
             target=self._run, args=(descriptor, describe_gap), name="output", daemon=True
@@ -55,14 +57,26 @@ class _Relay(io.FileIO):
         data, is_stalled = bytes(data), self._latest.locked()
         if sys.is_finalizing():  # Python has stopped the thread
             return len(data) if is_stalled else super().write(data)
+        written = 0 if is_stalled else self._write_without_waiting(data)
+        if written < len(data):
+            self._enqueue(data[written:])
+            if not is_stalled:
+                self.wait(WRITE_WAIT_S)
+        return len(data)
+
+    def _write_without_waiting(self, data: bytes) -> int:
+        """Write what fits into a pipe or socket. A thread switch for each line would slow down elections."""
+        if sys.platform == "linux" and _NO_WAIT and not self._is_file:
+            with contextlib.suppress(OSError):  # it is full, or does not support the flag
+                return os.pwritev(self.fileno(), [data], -1, _NO_WAIT)
+        return 0
+
+    def _enqueue(self, data: bytes) -> None:
         self.keep_latest(BACKLOG_MAX - 1)
         pending, count = threading.Lock(), data.count(b"\n")
         pending.acquire()
         lines_before, self._lines, self._latest = self._lines, self._lines + count, pending
         self._backlog.put((data, lines_before, pending))
-        if not is_stalled:
-            self.wait(WRITE_WAIT_S)
-        return len(data)
 
     def keep_latest(self, count: int) -> None:
         """Drop the oldest writes of the backlog, until at most `count` are left."""

@@ -15,7 +15,7 @@ from raftcoord.runtime.output_relay import BACKLOG_MAX, EXIT_STEPS
 from tests.support.scripts import run_script
 from tests.support.stalled_streams import KINDS, StalledStream
 
-# `tell` bypasses the relay. `input()` waits for the test.
+# `tell` bypasses the relay.
 PRELUDE = """
 import logging, os, sys, threading
 from raftcoord.runtime import output_relay
@@ -30,7 +30,7 @@ output_relay.EXIT_STEPS = [(output_relay.BACKLOG_MAX, 60)]
 @contextlib.contextmanager
 def running(script, stderr, stdout=subprocess.PIPE):
     command = [sys.executable, "-c", PRELUDE + textwrap.dedent(script)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr) as process:
+    with subprocess.Popen(command, stdout=stdout, stderr=stderr) as process:
         try:
             yield process
         finally:
@@ -106,9 +106,23 @@ def test_exit_skips_to_the_last_lines_for_a_slow_reader():
     assert numbers[1:] == [None] * (99 - kept) + list(range(100 - kept, 100))
 
 
-def test_line_is_written_before_a_crash():
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_long_line_stays_whole_if_only_a_part_fits(kind):
     script = """
-        output_relay.WRITE_WAIT_S = 60
+        configure_logging("info", "json")
+        for number in range(3):
+            log("%d %s", number, "-" * 500_000)
+        tell()
+        """
+    with StalledStream(kind, is_full=False) as stream, running(script, stream.sink) as process:
+        assert process.stdout.readline()
+        assert numbers_in(stream.lines()) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("flag", ["output_relay._NO_WAIT", "0"], ids=["direct", "thread"])
+def test_line_is_written_before_a_crash(flag):
+    script = f"""
+        output_relay.WRITE_WAIT_S, output_relay._NO_WAIT = 60, {flag}
         configure_logging("info", "json")
         log(0)
         os._exit(1)
@@ -158,6 +172,7 @@ def test_streams_work_without_a_thread():
     assert run_script(PRELUDE, script) == "visible\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read", [False, True])
 def test_replica_out_of_memory_exits_whether_or_not_its_message_is_read(is_read):
     script = f"""

@@ -1,4 +1,4 @@
-"""Streams whose reader has stalled: each is full, so the next write blocks."""
+"""Streams whose reader has stalled."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ KINDS = ("pipe", "non-blocking pipe", "socket", "terminal")
 
 
 class StalledStream:
-    """A stream that is filled with empty lines.
+    """A stream that nobody reads. With `is_full`, empty lines fill it, so the next write blocks.
 
     Attributes:
         sink: the descriptor to pass to a process.
     """
 
-    def __init__(self, kind: str = "pipe") -> None:
+    def __init__(self, kind: str = "pipe", *, is_full: bool = True) -> None:
         if kind == "socket":
             self._source, self.sink = (end.detach() for end in socket.socketpair())
         elif kind == "terminal":
@@ -31,7 +31,7 @@ class StalledStream:
         self._reader = self._ends.enter_context(open(self._source))  # noqa: SIM115
         self._writer = self._ends.enter_context(open(self.sink, "wb"))  # noqa: SIM115
         os.set_blocking(self.sink, False)
-        for size in (1024, 1):
+        for size in (1024, 1) if is_full else ():
             with contextlib.suppress(BlockingIOError):
                 while True:
                     os.write(self.sink, b"\n" * size)
