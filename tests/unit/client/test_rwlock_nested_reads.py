@@ -187,6 +187,19 @@ async def test_subclass_sees_one_unchanged_call_for_each_block(server):
         await writer
 
 
+async def test_subclass_that_never_waits_is_refused_in_a_nested_block_too(server):
+    class Impatient(aio.RWLock):
+        async def acquire_read(self, blocking=True, timeout=None):
+            return await super().acquire_read(blocking=False)
+
+    async with client_of(server):
+        async with Impatient("t").read() as table:
+            writer = await start_writer()
+            with pytest.raises(CallTimeout):
+                await entered(table.read())
+        await writer
+
+
 async def test_loss_reaches_every_block_and_a_lost_grant_is_not_lent(server):
     losses = []
     async with client_of(server) as client:
