@@ -68,7 +68,7 @@ def test_long_stall_drops_the_oldest_lines_and_counts_them_exactly(kind):
         assert process.wait() == 0
     assert len(numbers) == total
     assert None not in numbers[-BACKLOG_MAX:]
-    assert None in numbers[:500]
+    assert numbers[-BACKLOG_MAX - 1] is None
 
 
 def test_short_stall_keeps_both_streams_whole_and_in_order():
