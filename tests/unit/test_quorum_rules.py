@@ -234,12 +234,17 @@ def test_status_reports_an_unreachable_quorum(voters: str, quorum: int) -> None:
     assert _is_quorum_unreachable(leaderless_summary(voters, intact=quorum - 1, others=down))
 
 
-WIPED = {"reachable": True, "formed": False}
+WIPED = {"reachable": True, "formed": False, "id": "new"}
 
 
 @each_size
 def test_status_reports_no_quorum_loss_while_a_quorum_has_data(voters: str, quorum: int) -> None:
     assert not _has_lost_quorum(leaderless_summary(voters, intact=quorum, others=WIPED))
+
+
+@each_size
+def test_status_reports_no_quorum_loss_for_unopened_data_directories(voters: str, quorum: int) -> None:
+    assert not _has_lost_quorum(leaderless_summary(voters, intact=quorum - 1, others=WIPED | {"id": ""}))
 
 
 @each_size
