@@ -11,11 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Admin, AuthenticationFailed, aio
+from raftcoord import Admin, AuthenticationFailed, ClientState, aio
 from raftcoord.client.session import feeds
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import CallTimeout, ClientClosed, Code, NoAnswer, SessionLost
 from raftcoord.server.api import reads
+from raftcoord.server.api.handshake import Phase
+from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.ops.prometheus import make_registry
 from tests.support.autojump_loop import jumping_loop, let_pass, until
 from tests.support.fake_replica import elapsed, on_jumping_time
@@ -380,6 +382,23 @@ async def test_timeout_in_an_outage_ends_with_that_of_an_ordinary_wait(server, t
     await server.stop(graceful=False)
     pushed_s, ordinary_s = await ends
     assert pushed_s == pytest.approx(ordinary_s, abs=0.05)
+
+
+async def test_timeout_in_an_outage_gets_no_fresh_grace_period_from_the_next_connection(server, monkeypatch):
+    _, sub = await caught_up(server)
+    took, gets = elapsed(), await waiting(sub, timeout=0.5)
+    add = ReadBarrier.add
+    server.frontend.set_phase(Phase.STOPPING)
+    sub.client.core.disconnect("a test")
+    await let_pass(0.6)
+    monkeypatch.setattr(ReadBarrier, "add", lambda *work, is_read=False: is_read or add(*work))
+    server.frontend.set_phase(Phase.RUNNING)
+    [error] = await gets
+    assert (type(error), sub.client.state, took()) == (
+        NoAnswer,
+        ClientState.CONNECTED,
+        pytest.approx(1.1, abs=0.05),
+    )
 
 
 async def test_close_in_an_outage_ends_a_waiting_get(server):
