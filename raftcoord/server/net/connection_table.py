@@ -133,7 +133,7 @@ class Connections:
             self._reassured_at = now
             for connection in self:
                 if connection.in_flight:
-                    connection.reassure()
+                    connection.reassure(now)
 
     def count_rejection(self, connection: Connection, reason: str, text: str) -> None:
         """Count a rejected connection, and log it subject to a rate limit."""
