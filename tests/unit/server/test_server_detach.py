@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
@@ -169,3 +170,27 @@ async def test_optional_pooled_sessions_leave_capacity_for_other_clients(
             await client.ask([-9, "detach", 0])
     assert seen == [False, True, True, True, True, Code.LIMIT, Code.LIMIT, True]  # the last is a retry
     assert (await connected(server, "worker"))[1][2] == Code.OK
+
+
+@pytest.mark.parametrize(
+    ("is_pooled", "operation", "is_logged"),
+    [
+        (True, variable.Set(NAME, VALUE), False),
+        (True, lock.Acquire([NAME]), True),
+        (True, queue.Get(NAME, 1), True),  # an unconfirmed item
+        (True, queue.Get(b"empty", 1), True),  # a wait
+        (False, variable.Set(NAME, VALUE), True),
+    ],
+)
+async def test_expiry_is_logged_unless_a_gateway_left_an_idle_session(
+    server, caplog, is_pooled, operation, is_logged
+):
+    caplog.set_level("INFO", session_expiry.__name__)
+    client = await RawClient.connect(server)
+    await attach(client, FIRST, pooled=is_pooled)
+    assert (await client.ask([1, 0, queue.Put(NAME, [VALUE])]))[1] == Code.OK
+    assert (await client.ask([2, 0, operation]))[1] in (Code.OK, Code.WAITING)
+    await client.close()
+    await let_pass(11)
+    assert server.counts()["sessions"] == 0
+    assert ("sessions_expiring count=1" in caplog.text) == is_logged

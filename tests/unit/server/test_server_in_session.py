@@ -182,3 +182,13 @@ async def test_relayed_write_behind_deferred_waiters_can_be_retried(server, monk
     assert [(await gateway.receive())[1] for _ in range(2)] == [Code.OK, Code.BUSY]
     assert await owner.receive() == [1, Code.OK, [VALUE]]  # from an entry that the leader adds
     assert (await relay(gateway, owner.session, get))[1][:2] == [Code.OK, [b"\x02"]]
+
+
+async def test_idle_relayed_session_expires_without_a_log_line(server: ReplicaServer, caplog) -> None:
+    caplog.set_level(logging.INFO, session_expiry.__name__)
+    gateway = await RawClient.with_session(server, ttl_ms=60_000)
+    assert (await relay(gateway, 0, [1, 0, ADD], b"2" * 16))[1][0] == Code.OK
+    assert (await relay(gateway, 0, [1, 0, lock.Acquire([NAME])], b"3" * 16))[1][0] == Code.OK
+    await let_pass(30)
+    assert server.counts()["sessions"] == 1
+    assert [each.split()[1] for each in caplog.messages if "sessions_expiring" in each] == ["count=1"]
