@@ -134,7 +134,7 @@ RAFTCOORD: Final = Project(
         "raftcoord/peers": _REPLICA,
         "raftcoord/protocol": _integration("invalid_values"),
         "raftcoord/raft": _REPLICA,
-        "raftcoord/runtime": (*_REPLICA, *_integration("closed_streams")),
+        "raftcoord/runtime": (*_REPLICA, *_integration("closed_streams", "output_relay", "truststore")),
         "raftcoord/server": _REPLICA,
         "raftcoord/storage": _REPLICA,
         "raftcoord/sync": (
