@@ -7,12 +7,13 @@ depend on, and anything that a client loses in the few milliseconds between two 
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from typing import Final
 
 from jepsen_tests.releases import PUBLISHED
-from jepsen_tests.settings import NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY, Settings
+from jepsen_tests.settings import NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY, UNACKNOWLEDGED_RENEWALS, Settings
 
 DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("no_dedupe", "register", ("partition",), 10, 23),
@@ -45,6 +46,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     (NO_IDEMPOTENCY_KEYS, "register", ("gateways",), 8, 1),
     (NO_IDEMPOTENCY_KEYS, "queue", ("gateways",), 8, 1),
     (NO_READINESS_DELAY, "lock", ("rollout",), 10, 1),
+    (UNACKNOWLEDGED_RENEWALS, "busy", (), 25, 1),
 )
 
 
@@ -60,5 +62,20 @@ def plant_bug(name: str) -> AbstractContextManager[None]:
     """Return a context manager that plants a bug from tests/simulation/broken, or none if `name` is empty."""
     if name in ("", NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY, *PUBLISHED):  # the suite plants these itself
         return nullcontext()
+    if name == UNACKNOWLEDGED_RENEWALS:
+        return _start_broken_keepers()
     patch: AbstractContextManager[None] = import_module("tests.simulation.broken").VARIANTS[name].apply()
     return patch
+
+
+@contextmanager
+def _start_broken_keepers() -> Iterator[None]:
+    from unittest import mock  # it would slow every client's start
+
+    from raftcoord.runtime.posix.companion import Companion
+
+    start = Companion.start
+    with mock.patch.object(
+        Companion, "start", lambda self, module, delay_s: start(self, "jepsen_tests.broken_keeper", delay_s)
+    ):
+        yield

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import statistics
@@ -22,6 +23,13 @@ def cpu_s(pids: Iterable[int]) -> float:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         total += int(fields[11]) + int(fields[12])
     return total / _TICKS_PER_S
+
+
+def scheduled_s(pid: int) -> float:
+    """Return the CPU seconds used by a process's current threads, more precisely than `cpu_s`."""
+    return (
+        sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+    )
 
 
 def reaped_cpu_s() -> float:
@@ -52,6 +60,21 @@ def resident_bytes(pid: int) -> int:
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
     raise ProcessLookupError(f"process {pid} has exited")
+
+
+def proportional_bytes(pid: int) -> int:
+    """Return a process's proportional set size (PSS), which divides shared pages among their users."""
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("\nPss:")[2].split()[0]) * 1024
+
+
+def keeper_of(pid: int) -> int | None:
+    """Return the id of a process's keeper. It is no child, but has its owner's `stat` as descriptor 3."""
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            is_watching = os.readlink(f"/proc/{name}/fd/3") == f"/proc/{pid}/stat"
+            if is_watching and b"keeper" in Path(f"/proc/{name}/cmdline").read_bytes():
+                return int(name)
+    return None
 
 
 def file_system(folder: Path) -> str:

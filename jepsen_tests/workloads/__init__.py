@@ -6,6 +6,7 @@ import pkgutil
 from importlib import import_module
 from typing import Final
 
+from jepsen_tests.settings import BUSY
 from jepsen_tests.workloads.workload import Workload
 
 WORKLOADS: Final[dict[str, Workload]] = {
@@ -13,3 +14,4 @@ WORKLOADS: Final[dict[str, Workload]] = {
     for module in pkgutil.iter_modules(__path__)
     if (workload := getattr(import_module(f"{__name__}.{module.name}"), "WORKLOAD", None)) is not None
 }
+LIVE_WORKLOADS: Final = sorted(WORKLOADS.keys() - {BUSY})

@@ -10,6 +10,7 @@ from typing import Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.settings import BUSY
 from jepsen_tests.workloads.barrier import join_waiting_party
 from jepsen_tests.workloads.workload import Finding, Workload
 
@@ -17,7 +18,7 @@ _OWN: Final = __name__.rpartition(".")
 
 
 class Mixed:
-    """Runs all other workloads against one cluster."""
+    """Runs all other workloads, except `busy`, against one cluster."""
 
     description = "the objects of all other workloads at once"
 
@@ -25,7 +26,7 @@ class Mixed:
         modules = [
             import_module(f"{_OWN[0]}.{module.name}")
             for module in pkgutil.iter_modules([str(Path(__file__).parent)])
-            if module.name != _OWN[2]
+            if module.name not in (_OWN[2], BUSY)
         ]
         self._parts: list[Workload] = [module.WORKLOAD for module in modules if hasattr(module, "WORKLOAD")]
 
