@@ -113,6 +113,20 @@ def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copi
     assert "raftcoord 0.1, etcd 3.5; medians of 3 rounds." in text_of(copies)
 
 
+def test_benchmarks_page_says_which_busy_holders_kept_their_lock(tmp_path: Path, copies: list[Path]) -> None:
+    busy = Figure(
+        name="busy",
+        unit="s",
+        section="busy-holders",
+        values=(44.9,),
+        others={"other": Series(values=(45,))},
+        details={"pause_s": 45},
+    )
+    killed = replace(busy, name="killed", values=(10,), others={"other": Series(values=(2,))})
+    page.write([saved(tmp_path / "a", 1, busy, killed)], copies)
+    assert "| raftcoord | lost after 44.9 s | 10 s |\n| other | kept | 2 s |\n" in text_of(copies)
+
+
 def test_sizing_page_relates_memory_to_quota_usage(tmp_path: Path, copies: list[Path]) -> None:
     figure = Figure(
         name="a key", unit="B", section="objects", values=(600,), others={QUOTA: Series(values=(400,))}

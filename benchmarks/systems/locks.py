@@ -1,0 +1,120 @@
+"""One lock in Dask, PostgreSQL or raftcoord, and a process that holds it.
+
+`python -m benchmarks.systems.locks KIND ADDRESS NAME OPTIONS` connects, and then obeys one command per line:
+`acquire`, `release`, or a number of seconds for which to hold the GIL. It prints the monotonic time after it
+has connected, and after each command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from benchmarks.systems.servers import Servers
+from raftcoord import Client, Lock
+
+_PGRES_TUPLES_OK: Final = 2
+
+
+class AnyLock(Protocol):
+    def acquire(self) -> object: ...
+
+    def release(self) -> object: ...
+
+
+def postgresql_programs() -> Path | None:
+    """Return the directory of PostgreSQL's server programs, which Debian keeps off the PATH."""
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    return Path(found).resolve().parent if found else None
+
+
+@contextlib.contextmanager
+def postgresql_server(programs: Path) -> Iterator[str]:
+    """Run one server on a Unix socket, and yield its connection string. Advisory locks use no disk."""
+    with Servers("postgresql", Path(tempfile.gettempdir())) as servers:
+        if os.geteuid() == 0:  # PostgreSQL refuses to run as root
+            shutil.chown(servers.folder, "nobody")
+            servers.launcher = ("setpriv", "--reuid=nobody")
+
+        def run(program: str, *arguments: str | Path, check: bool = True) -> int:
+            command = [*servers.launcher, programs / program, *arguments]
+            return subprocess.run(command, cwd=servers.folder, capture_output=True, check=check).returncode
+
+        address = f"host={servers.folder} user=bench dbname=postgres"
+        run("initdb", "--no-sync", "--username=bench", "data")
+        servers.run(programs / "postgres", "-D", "data", "-h", "", "-k", servers.folder)
+        servers.wait_for(lambda: None if run("pg_isready", "-d", address, check=False) else address)
+        try:
+            yield address
+        finally:  # SIGKILL would leave a shared memory segment behind
+            run("pg_ctl", "stop", "-D", "data", "-m", "immediate", check=False)
+
+
+class _AdvisoryLock:
+    """A session-level advisory lock, through libpq, so that the benchmarks need no Python driver."""
+
+    def __init__(self, address: str, name: str) -> None:
+        self._name, self._libpq = name, ctypes.CDLL("libpq.so.5")
+        self._libpq.PQconnectdb.restype = self._libpq.PQexec.restype = ctypes.c_void_p
+        self._connection = ctypes.c_void_p(self._libpq.PQconnectdb(address.encode()))
+
+    def acquire(self) -> None:
+        self._call("pg_advisory_lock")
+
+    def release(self) -> None:
+        self._call("pg_advisory_unlock")
+
+    def close(self) -> None:
+        self._libpq.PQfinish(self._connection)
+
+    def _call(self, function: str) -> None:
+        query = f"select {function}(hashtext('{self._name}'))".encode()
+        result = ctypes.c_void_p(self._libpq.PQexec(self._connection, query))
+        status = self._libpq.PQresultStatus(result)
+        self._libpq.PQclear(result)
+        if status != _PGRES_TUPLES_OK:
+            raise RuntimeError(f"{function} failed with status {status}")
+
+
+@contextlib.contextmanager
+def connected_lock(kind: str, address: str, name: str, options: dict[str, Any]) -> Iterator[AnyLock]:
+    """Yield a lock with a connection of its own. `options` are arguments of raftcoord's `Client`."""
+    if kind == "postgresql":
+        with contextlib.closing(_AdvisoryLock(address, name)) as lock:
+            yield lock
+    elif kind == "dask":
+        import distributed
+
+        dask: Any = distributed
+        with dask.Client(address):
+            yield dask.Lock(name)
+    else:
+        with Client(address, set_as_default=False, **{"pause_max": 0, **options}) as client:
+            yield Lock(name, client=client)
+
+
+def main() -> None:
+    kind, address, name, options = sys.argv[1:]
+    with connected_lock(kind, address, name, json.loads(options)) as lock:
+        actions: dict[str, Callable[[], object]] = {"acquire": lock.acquire, "release": lock.release}
+        print(time.monotonic(), flush=True)
+        for command in map(str.strip, sys.stdin):
+            if command in actions:
+                actions[command]()
+            else:
+                ctypes.PyDLL(None).poll(None, 0, int(1000 * float(command)))
+            print(time.monotonic(), flush=True)
+
+
+if __name__ == "__main__":
+    main()
