@@ -1,7 +1,7 @@
 """Whether a busy holder keeps its lock, how soon a killed holder's lock is free, and what the keeper costs.
 
 Invariants:
-  1. A lock counts as kept only if a waiting client did not get it before the pause ended.
+  1. A lock counts as kept only if no waiting client got it during the pause, and its release succeeded.
   2. A holder is killed right after it has acquired its lock, when most of its TTL is left.
   3. The rows run concurrently, because they mostly wait. None starts before all processes have connected.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import subprocess
 import sys
 import time
@@ -91,9 +92,11 @@ def _measure_row(row: _Row, holders: list[_Holder], pause_s: float) -> tuple[flo
     killed.process.kill()
     free_after_s = killed_rival.wait() - killed_at
     resumed_at = busy.wait()
-    busy.send("release")
-    lost_at = busy_rival.wait()
-    return pause_s if lost_at > resumed_at else min(lost_at - paused_at, pause_s), free_after_s
+    is_released = math.isfinite(busy.run("release"))
+    taken_at = busy_rival.wait()
+    if is_released and taken_at > resumed_at:
+        return pause_s, free_after_s
+    return min(taken_at - paused_at, math.nextafter(pause_s, 0)), free_after_s
 
 
 def _rows(stack: contextlib.ExitStack, folder: Path, say: Callable[[str], None]) -> dict[str, _Row]:

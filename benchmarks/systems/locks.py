@@ -2,7 +2,7 @@
 
 `python -m benchmarks.systems.locks KIND ADDRESS NAME OPTIONS` connects, and then obeys one command per line:
 `acquire`, `release`, or a number of seconds for which to hold the GIL. It prints the monotonic time after it
-has connected, and after each command.
+has connected, and after each command; or `inf` if a release finds the lock lost.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from benchmarks.systems.servers import Servers
-from raftcoord import Client, Lock
+from raftcoord import Client, Lock, LockLost
 
 _PGRES_TUPLES_OK: Final = 2
 
@@ -109,11 +109,14 @@ def main() -> None:
         actions: dict[str, Callable[[], object]] = {"acquire": lock.acquire, "release": lock.release}
         print(time.monotonic(), flush=True)
         for command in map(str.strip, sys.stdin):
-            if command in actions:
-                actions[command]()
-            else:
-                ctypes.PyDLL(None).poll(None, 0, int(1000 * float(command)))
-            print(time.monotonic(), flush=True)
+            try:
+                if command in actions:
+                    actions[command]()
+                else:
+                    ctypes.PyDLL(None).poll(None, 0, int(1000 * float(command)))
+                print(time.monotonic(), flush=True)
+            except LockLost:
+                print("inf", flush=True)
 
 
 if __name__ == "__main__":

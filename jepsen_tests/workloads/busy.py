@@ -108,7 +108,7 @@ async def _pause(worker: Worker, lock: Any, key: str, fence: int, fault: str) ->
         return float(await worker.objects.invoke(hold_gil_and_look))
 
     pid = os.getpid() if fault in (_NONE, _STOP_HOLDER) else keeper_of(os.getpid())
-    if pid is None:  # a killed keeper has not been replaced yet
+    if pid is None:  # the keeper was killed, and is not replaced yet
         fault = _NONE
     script = f"sleep {worker.rng.uniform(0, _FAULT_WITHIN_TTLS * ttl_s):.3f}; " + {
         _NONE: "true",
