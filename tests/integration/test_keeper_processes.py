@@ -240,6 +240,38 @@ def test_keeper_that_cannot_start_costs_a_warning(start):
     assert (out, "keeper_failed" in err, "/missing/python3" in err) == ("held\n", True, True)
 
 
+def test_file_that_reuses_a_closed_descriptor_is_left_alone(start):
+    source = """
+        async def use():
+            async with aio.Client():
+                await aio.Variable(NAME).set(1)
+        asyncio.run(use())
+        os.closerange(3, 100)
+        files = [open(__file__) for _ in range(20)]
+        time.sleep(1.1)
+        asyncio.run(use())
+        print(len({file.read() for file in files}))
+        os._exit(0)
+    """
+    out, err = start(source, stderr=subprocess.PIPE).communicate()
+    assert (out, "has closed its descriptors" in err) == ("1\n", True)
+
+
+def test_dask_worker_inherits_the_argument_despite_the_plugins_ttl(start):
+    source = """
+        import distributed, raftcoord.dask
+        def work():
+            return raftcoord.Lock(NAME).client._pause_max_s
+        if __name__ == "__main__":
+            options = {"n_workers": 1, "dashboard_address": None, "scheduler_port": 0}
+            with raftcoord.Client(pause_max=90) as client, distributed.Client(**options) as dask:
+                dask.register_plugin(raftcoord.dask.RaftcoordPlugin(client.addresses, session_ttl=20))
+                print(dask.submit(work).result())
+    """
+    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""}, stderr=subprocess.DEVNULL)
+    assert app.stdout.readline() == "90.0\n"
+
+
 def test_program_without_the_option_imports_and_starts_nothing(start):
     source = """
         with raftcoord.Client(), raftcoord.Lock(NAME):

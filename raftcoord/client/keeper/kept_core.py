@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from typing import Any, Final
 
-from raftcoord.client import green
+from raftcoord.client import forking, green
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.core import Core
 from raftcoord.client.keeper.launcher import current_launcher, report
@@ -22,7 +23,6 @@ _HELP_BELOW: Final = 0.6  # of the TTL. A running client renews its session when
 _TICKS_PER_TTL: Final = 15  # so a pause shows before that margin is used up
 _TICK_MIN_S: Final = 0.02
 _TICK_MAX_S: Final = 1.0
-_NEVER_S: Final = 1e9
 
 
 class KeptSession(ClientSession):
@@ -33,7 +33,7 @@ class KeptSession(ClientSession):
         self.slot: Slot | None = None
         self.renewed_at = self._overdue_at = 0.0
         self._pause_max_s, self._has_expired = pause_max_s, False
-        self._lock = green.native_rlock()
+        self._lock, self._generation = green.native_rlock(), forking.current_generation()
 
     def renew(self, sent_at: float, now: float) -> None:
         with self._lock:
@@ -46,12 +46,13 @@ class KeptSession(ClientSession):
         """Ask the keeper for renewals, if the TTL runs short and this is not called again by `overdue_at`."""
         with self._lock:
             self._overdue_at = overdue_at
-            if self.slot is not None:
+            if self.slot is not None and self._generation == forking.current_generation():
                 needed_at = max(self.renewed_at + (1 - _HELP_BELOW) * self.ttl_s, overdue_at)
                 self.slot.schedule(needed_at, 0 if self._has_expired else self.renewed_at + self._pause_max_s)
 
     def is_alive(self, now: float) -> bool:
-        return self.id != 0 and not self.lost and (now < self.expires_at or self._is_unexpired(now))
+        is_open = self.id != 0 and not (self.lost or self._has_expired)
+        return is_open and (now < self.expires_at or self._is_unexpired(now))
 
     def _is_unexpired(self, now: float) -> bool:
         """Adopt the keeper's latest renewal, or else let the session expire for good (invariant 2)."""
@@ -60,7 +61,7 @@ class KeptSession(ClientSession):
         with self._lock:
             if self.expires_at and not self._has_expired:
                 self.expires_at = max(self.expires_at, self.slot.kept_until if self.slot else 0)
-                self._has_expired = now >= self.expires_at
+                self._has_expired |= now >= self.expires_at
                 self.schedule_help(self._overdue_at)
             return not self._has_expired and now < self.expires_at
 
@@ -81,11 +82,16 @@ class KeptCore(Core):
         self._kept = KeptSession(self._runtime.rng.token(NONCE_BYTES), self._ttl_s, self._pause_max_s)
         return self._kept
 
+    @property
+    def _tick_s(self) -> float:
+        return min(max(min(self._kept.ttl_s, self._timeout_s) / _TICKS_PER_TTL, _TICK_MIN_S), _TICK_MAX_S)
+
     def _tick(self) -> None:
+        if self.is_inherited:  # a forked child may go on running its parent's event loop (invariant 8)
+            return
         self._note_pause()
-        tick_s = min(max(min(self._kept.ttl_s, self._timeout_s) / _TICKS_PER_TTL, _TICK_MIN_S), _TICK_MAX_S)
-        self._tick_timer = self._timer.call_later(tick_s, self._tick)
-        self._tick_due_at = self._runtime.clock.now() + tick_s
+        self._tick_timer = self._timer.call_later(self._tick_s, self._tick)
+        self._tick_due_at = self._runtime.clock.now() + self._tick_s
         self._kept.schedule_help(self._tick_due_at + PAUSE_MIN_S)
         self._launcher.supervise(self._kept.ttl_s)
 
@@ -95,7 +101,7 @@ class KeptCore(Core):
         if (pause_s := now - self._tick_due_at) >= PAUSE_MIN_S:
             self._tick_due_at = now
             self._paused_s += pause_s
-            self.dispatcher.extend_deadlines(pause_s)
+            self.dispatcher.extend_deadlines(pause_s + self._tick_s)  # it began after the previous tick
 
     async def connect(self, timeout_s: float) -> None:
         paused_before_s = self._paused_s
@@ -111,11 +117,13 @@ class KeptCore(Core):
         """Give the session a slot, and tell the keeper what has just worked for this client."""
         kept, replicas = self._kept, self._replicas
         super()._attach(welcome, session)
-        if kept.slot is None and not kept.lost and (slot := self._launcher.take_slot()) is not None:
+        if kept.lost or self.is_inherited:
+            return
+        if kept.slot is None and (slot := self._launcher.take_slot()) is not None:
             # A closed or collected loop is not a busy one. It drops its timers, which is its only notice.
-            self._free_slot = weakref.finalize(self.loop.call_later(_NEVER_S, int), self._launcher.free, slot)
+            self._free_slot = weakref.finalize(self.loop.call_later(math.inf, int), self._launcher.free, slot)
             self._free_slot.atexit, kept.slot = False, slot
-        if kept.slot is not None and not kept.lost:
+        if kept.slot is not None:
             target = {
                 "ttl_s": kept.ttl_s,
                 "leader": welcome.connection.address,
@@ -128,8 +136,8 @@ class KeptCore(Core):
             kept.schedule_help(self._tick_due_at + PAUSE_MIN_S)
 
     def _end_session(self, reason: str, error: SessionLost) -> None:
-        if self._free_slot is not None and (watched := self._free_slot.peek()):
-            self._free_slot()
+        if self._free_slot is not None and (watched := self._free_slot.detach()):
+            self._launcher.free(*watched[2])
             watched[0].cancel()
         if self.is_closing:
             self._tick_timer.cancel()

@@ -14,7 +14,7 @@ from raftcoord.client.core import Core
 from raftcoord.client.keeper.table import Slot, open_slots
 from raftcoord.client.session.keepalive import KEEP_ALIVES_PER_TTL
 from raftcoord.client.token_source import TokenSource
-from raftcoord.protocol.errors import Code, RaftcoordError
+from raftcoord.protocol.errors import Code, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, Confirm, InSession
 from raftcoord.runtime import Runtime
@@ -71,7 +71,7 @@ class Keeper:
             try:
                 next_at = await self._renew(slot)
             except (RaftcoordError, ValueError) as error:
-                if slot.is_open:
+                if slot.is_open and not isinstance(error, SessionLost):  # that is the keeper's own session
                     self._owner.report(f"a renewal failed: {error}")
                 next_at = self._now() + _RETRY_AFTER_S
             await asyncio.tasks.sleep(next_at - self._now())

@@ -2,6 +2,7 @@
 
 Invariants:
   1. It is not the owner's child, unless the owner adopts orphans, as PID 1 does. So `os.wait` ignores it.
+     The short-lived child that starts it causes one SIGCHLD, as any subprocess does.
   2. It blocks all signals, and closes all of the owner's files and pipes.
   3. The owner never writes to the lifeline, because an application may have restored SIGPIPE.
   4. gevent and debuggers patch the standard modules, so this module calls `posix` and `_socket` directly.
@@ -30,7 +31,7 @@ if posix.fork():
 import os, select, sys
 os.closerange(4, max(map(int, os.listdir("/proc/self/fd"))) + 1)
 if not select.select([1], [], [], {delay_s})[0]:
-    sys.path[:] = sys.argv[1:]
+    sys.path += sys.argv[1:]
     from {module} import main
     main()
 """
@@ -48,9 +49,16 @@ class Companion:
         )
         os.ftruncate(self._file, memory_bytes)
         self.memory, self.lifeline = mmap.mmap(self._file, memory_bytes), -1
+        self._opened = {self._file: os.fstat(self._file)}
+
+    def _check_open(self, descriptor: int) -> None:
+        """Raise OSError if the application has closed the descriptor, which may now be one of its files."""
+        if not os.path.samestat(os.fstat(descriptor), self._opened[descriptor]):
+            raise OSError("the application has closed its descriptors")
 
     def start(self, module: str, delay_s: float) -> None:
         """Run `main` of one of this package's modules after `delay_s`. Raises OSError."""
+        self._check_open(self._file)
         package_root = __file__.rsplit(os.sep, __name__.count(".") + 1)[0]
         paths = [path for path in sys.path if isinstance(path, str)]
         options = "-ISBc" if sys.dont_write_bytecode else "-ISc"
@@ -74,19 +82,22 @@ class Companion:
             )
             ours.setblocking(False)
             self.lifeline = ours.detach()
+            self._opened[self.lifeline] = os.fstat(self.lifeline)
         with contextlib.suppress(ChildProcessError):  # the application ignores or handles SIGCHLD
             _posix.waitpid(pid, 0)
 
     def read_problem(self) -> str:
         """Return the last line that the companion has written since the previous call, if any."""
-        try:
-            output = os.read(self.lifeline, 64 * 1024)
-        except BlockingIOError:
-            return ""
-        if not output:
-            lifeline, self.lifeline = self.lifeline, -1
+        lifeline, self.lifeline = self.lifeline, -1
+        self._check_open(lifeline)
+        output = None
+        with contextlib.suppress(BlockingIOError):
+            output = os.read(lifeline, 64 * 1024)
+        if output == b"":
             _posix.close(lifeline)
-        return output.decode(errors="replace").strip().rpartition("\n")[2] or "its process has ended"
+            return "its process has ended"
+        self.lifeline = lifeline
+        return (output or b"").decode(errors="replace").strip().rpartition("\n")[2]
 
 
 def _interpreter() -> str:
