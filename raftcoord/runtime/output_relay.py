@@ -132,6 +132,9 @@ def relay_standard_streams(describe_gap: Callable[[int], str], direct_device: in
                 relay = _Relay(descriptor, describe_gap)
             except RuntimeError:  # the server must still be able to say why it cannot start
                 return
+            if not _relays and (util := sys.modules.get("multiprocessing.util")) is not None:
+                atexit.unregister(drain_standard_streams)  # a forked worker skips `atexit`, but not this
+                util.Finalize(None, drain_standard_streams, exitpriority=-1)
             _relays.append(relay)
         setattr(sys, name, io.TextIOWrapper(relay, stream.encoding, stream.errors, line_buffering=True))
 

@@ -28,13 +28,13 @@ HANDSHAKES = """
             print("accepted")
         except ssl.SSLCertVerificationError:
             print("refused")
-    print(any("gevent" in kind.__module__ for kind in type(context).__mro__))
+    print("gevent" in context.sslsocket_class.__module__)
     """
 
 
 @pytest.mark.parametrize(
     ("prelude", "keeps_gevent"),
-    [(INJECT, False), (INJECT + PATCH, False), (PATCH + INJECT, True)],
+    [(INJECT, False), (INJECT + PATCH, True), (PATCH + INJECT, True)],
     ids=["alone", "before gevent", "after gevent"],
 )
 def test_server_ca_and_tls_client_ca_refuse_a_system_ca(tmp_path, prelude, keeps_gevent):

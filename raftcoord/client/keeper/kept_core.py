@@ -145,5 +145,5 @@ class KeptCore(Core):
 
     def _stall_advice(self) -> str:
         if self._runtime.clock.now() >= self._kept.renewed_at + self._pause_max_s:
-            return f"The stall exceeded pause_max ({self._pause_max_s:g} s)"
+            return f"The stall exceeded pause_max ({self._pause_max_s:g} s), so raise that"
         return "pause_max did not help: the process was stopped, or its keeper failed or was too slow"
