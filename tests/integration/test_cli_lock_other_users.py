@@ -65,6 +65,7 @@ def script(cluster: LocalCluster, client: Client, tmp_path: Path) -> Iterator[Sc
         (CRON, "SIGTERM", f"trap : TERM; {SU} './job a; true' | (trap '' TERM; cat)"),
         (CRON, "loss", "./sudo ./sudo ./job a; true"),
         (CRON, "SIGTERM", "./job a & exec ./sudo sleep 600"),
+        (CRON, "SIGTERM", "(env -i ./job a &); exec ./sudo sleep 600"),
     ],
 )
 def test_job_gets_exactly_one_sigterm(script: Script, place: str, event: str, text: str) -> None:
@@ -72,6 +73,13 @@ def test_job_gets_exactly_one_sigterm(script: Script, place: str, event: str, te
     job = script.job("a")
     script.end(event)
     assert (is_alive(job), script.signals("a")) == (False, ["SIGTERM"])
+
+
+def test_stopped_script_does_not_start_its_next_step(script: Script) -> None:
+    script.start(CRON, """exec ./sudo sh -c 'sh -c "touch began; exec sleep 600"; touch next'""")
+    assert eventually((script.path / "began").exists)
+    script.end("SIGTERM")
+    assert not (script.path / "next").exists()
 
 
 @pytest.mark.parametrize("event", ["loss", "SIGKILL"])

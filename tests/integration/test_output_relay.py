@@ -89,6 +89,24 @@ def test_short_stall_keeps_both_streams_whole_and_in_order():
     assert lines == [*(f"{number} {'x' * 5000}" for number in range(200)), "the reason"]
 
 
+def test_forked_worker_waits_for_a_slow_reader_too():
+    script = """
+        import multiprocessing
+        def serve():
+            configure_logging("info", "json")
+            log(0)
+            tell()
+        worker = multiprocessing.get_context("fork").Process(target=serve)
+        worker.start()
+        worker.join(0.5)
+        tell()
+        worker.join()
+        """
+    with StalledStream() as stream, running(script, stream.sink) as process:
+        assert process.stdout.readline() == process.stdout.readline() == b"done\n"
+        assert numbers_in(stream.lines()) == [0]
+
+
 def test_exit_skips_to_the_last_lines_for_a_slow_reader():
     kept = EXIT_STEPS[-1][0]
     script = f"""

@@ -12,6 +12,7 @@ import pytest
 
 from raftcoord import Admin
 from raftcoord.backup.backup_file import BackupError, check_target, open_backup
+from raftcoord.cli.app import run
 from tests.support.backup_helpers import write_backup
 from tests.support.machine_harness import Harness
 
@@ -28,6 +29,13 @@ def test_dash_is_refused_before_any_replica_is_asked() -> None:
         Admin("127.0.0.1:1").backup("-")
     check_target("./-")
     assert os.listdir() == []
+
+
+def test_dash_as_a_source_says_to_save_the_backup(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["backup", "inspect", "-"]) == 2
+    assert "save it to a file" in capsys.readouterr().err
+    write_backup(Path("-"), Harness().machine)
+    assert run(["backup", "inspect", "-"]) == 0
 
 
 def test_directory_is_not_called_a_stream() -> None:

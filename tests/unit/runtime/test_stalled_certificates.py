@@ -68,6 +68,10 @@ async def test_stalled_read_keeps_the_previous_files_and_warns(mount, tmp_path, 
     assert not certificate.problem
 
 
+def test_connection_falls_back_on_previous_files_only_once_that_causes_a_warning():
+    assert tls.READ_WAIT_S > RELOAD_INTERVAL_S
+
+
 async def test_new_connection_waits_for_a_slow_read_while_the_loop_runs(mount, tmp_path, monkeypatch):
     monkeypatch.setattr(tls, "READ_WAIT_S", 60)
     certificate = Certificate(mount.files, LoopClock())
