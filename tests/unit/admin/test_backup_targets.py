@@ -34,7 +34,8 @@ def test_dash_is_refused_before_any_replica_is_asked() -> None:
 def test_dash_as_a_source_says_to_save_the_backup(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "inspect", "-"]) == 2
     assert "save it to a file" in capsys.readouterr().err
-    write_backup(Path("-"), Harness().machine)
+    write_backup(Path("store.backup"), Harness().machine)
+    os.rename("store.backup", "-")
     assert run(["backup", "inspect", "-"]) == 0
 
 
