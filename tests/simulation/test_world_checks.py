@@ -35,6 +35,7 @@ from raftcoord.simulator.simulation import simulate
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import HEADER_BYTES
+from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.testing.raft_checks.read_index import (
     ExpiryCheckingBatcher,
     QuorumConfirmations,
@@ -94,6 +95,24 @@ def test_checker_detects_replica_serving_with_unnoticed_corruption(monkeypatch: 
     assert simulate(scenario(fault("rot"))).event_counts["healed: same id"] == 1
     monkeypatch.setattr(corruption, "draw_damage", draw_damage)
     assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "corruption is refused")
+
+
+LOST_LOG: dict[str, Any] = {"what": "end", "how": "zeros", "with_synced": True, "clean": True}
+
+
+def test_checker_allows_a_lost_log_before_the_replica_has_joined() -> None:
+    outage, add = fault("crash_many", "all", last_ms=1500), fault("members", at_ms=310, action="add")
+    result = simulate(
+        scenario(outage, add, fault("rot", "r4", at_ms=600, **LOST_LOG), spares=1, heal_ms=2000)
+    )
+    assert (result.violation, result.event_counts["rot: zeros"]) == (None, 1)
+
+
+def test_checker_detects_a_member_that_serves_with_a_lost_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    read = SyncedMark.read
+    monkeypatch.setattr(SyncedMark, "read", lambda mark, **_: read(mark))
+    one = scenario(fault("rot", "follower", **{**LOST_LOG, "how": "cut"}))
+    assert "is serving despite" in _broken(one, "corruption is refused")
 
 
 @pytest.mark.parametrize("place", ["the batches of a full segment", "the header of the spare"])
