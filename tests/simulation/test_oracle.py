@@ -18,6 +18,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import Cancel
 from raftcoord.simulator.checks.oracle import Oracle
 from raftcoord.simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from raftcoord.testing.world.violation import Violation
@@ -144,6 +145,18 @@ class TestWrites:
         _, revision = log.do(0, variable.Set(V, ONE))
         _rejects(log, "once", variable.Set(V, ONE), OK, revision + 1, 0)
         _rejects(log, "once", variable.Set(V, ONE), Code.CONFLICT, None, 0)
+
+    def test_oracle_knows_the_result_of_a_cancelled_wait(self) -> None:
+        """A large retry gets that result without another log entry."""
+        log, wait = Log(), lock.Acquire([b"l"], wait=True)
+        log.do(1, wait)
+        assert log.do(0, wait) == WAITING
+        key = log.key
+        log.do(0, Cancel(key[1]))
+        log.oracle.check_response(key, wait, Code.CANCELLED, None, 0)
+        assert log.oracle.acknowledged_index == log.index
+        with pytest.raises(Violation, match="but the log has"):
+            log.oracle.check_response(key, variable.Set(V, ONE), OK, 7, 0)
 
 
 class TestRealTime:

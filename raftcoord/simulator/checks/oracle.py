@@ -27,7 +27,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
-from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
+from raftcoord.protocol.sessions import Cancel, CloseSession, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import READER_QUOTA_SINCE
 from raftcoord.simulator.kinds import MODELS
 from raftcoord.simulator.kinds.queue_model import Queues
@@ -201,6 +201,9 @@ class Oracle:
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
         if result[0] not in (Code.WAITING, Code.BUSY) and session:
             self._record_result((session, sequence), operation, result)
+            # A large retry of the target gets this result without another entry (`server/api/retries.py`).
+            if isinstance(operation, Cancel) and result[0] == Code.OK:
+                self._record_result((session, operation.target), operation, result[1])
 
     def _end_revoked_sessions(self) -> list[int]:
         """End the sessions whose owners lost access in the last token operation, and return their ids."""
