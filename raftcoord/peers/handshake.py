@@ -311,6 +311,15 @@ class Handshake:
             self.address_book.add_hints({hello.sender: hello.peer_address, **hello.addresses})
         self._admission.handle_rejoin_offer(hello, self.address_book.own_address)
 
+    def learn_member_addresses(self, hello: PeerHello) -> None:
+        """Take address hints from an authenticated member that dials the replica which this one replaces."""
+        # Otherwise: r1 bootstraps alone, adds r2 and r3, and loses its log. It is admitted again, and
+        # restarts before its first entry arrives. Now r1 knows no address, and the others dial its former id.
+        dials_former_id = hello.receiver != self.id and name_of(hello.receiver) == self._name
+        is_own_cluster = hello.is_member and hello.members == self._bootstrap.stored_identities
+        if dials_former_id and is_own_cluster and self._membership_log.latest.find(self.id) is None:
+            self.address_book.add_hints({hello.sender: hello.peer_address, **hello.addresses})
+
     def proof(
         self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes, secret: bytes | None = None
     ) -> bytes:

@@ -111,6 +111,25 @@ def test_joiner_is_admitted_only_once_its_approval_is_committed() -> None:
         member.handshake.check_hello(joiner.hello("a"))
 
 
+@pytest.mark.parametrize(
+    ("change", "learns"),
+    [
+        ({}, True),
+        ({"receiver": "c"}, False),
+        ({"receiver": ""}, False),
+        ({"is_member": False}, False),
+        ({"members": {"a": "0" * 32}}, False),
+    ],
+)
+def test_admitted_joiner_learns_addresses_from_a_member_that_dials_its_former_id(change, learns) -> None:
+    member, joiner = cluster()["a"], Side("b", seed="wiped", joins=True)
+    joiner.data_directory.record_members(member.bootstrap.stored_identities)
+    hello = replace(member.hello("b"), is_member=True, peer_address="a:7401", addresses={"c": "c:7401"})
+    joiner.handshake.learn_member_addresses(replace(hello, **change))
+    targets = joiner.handshake.address_book.dial_targets(joiner.handshake.id, joiner.membership_log.latest)
+    assert targets == ({"a": ("a:7401",), "c": ("c:7401",)} if learns else {})
+
+
 def test_bootstrap_completes_once_all_identities_are_known() -> None:
     a, b, c = (Side(name) for name in NAMES)
     greet(a, b)
