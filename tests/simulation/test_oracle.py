@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord.machine import Applied, Machine
+from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
@@ -15,6 +16,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
@@ -146,13 +148,22 @@ class TestWrites:
         _rejects(log, "once", variable.Set(V, ONE), OK, revision + 1, 0)
         _rejects(log, "once", variable.Set(V, ONE), Code.CONFLICT, None, 0)
 
-    def test_oracle_knows_the_result_of_a_cancelled_wait(self) -> None:
+    @pytest.mark.parametrize(
+        ("wait", "cancel"),
+        [
+            (lock.Acquire([b"l"], wait=True), Cancel),
+            (barrier.Arrive(b"b", parties=3, wait=True), lambda target: barrier.Leave(b"b", target)),
+        ],
+        ids=["lock", "barrier"],
+    )
+    def test_oracle_knows_the_result_of_a_cancelled_wait(self, wait, cancel) -> None:
         """A large retry gets that result without another log entry."""
-        log, wait = Log(), lock.Acquire([b"l"], wait=True)
+        log = Log()
+        log.add(Command(0, 0, 0, RaiseVersion(version=8, release="0.10.0")))
         log.do(1, wait)
         assert log.do(0, wait) == WAITING
         key = log.key
-        log.do(0, Cancel(key[1]))
+        log.do(0, cancel(key[1]))
         log.oracle.check_response(key, wait, Code.CANCELLED, None, 0)
         assert log.oracle.acknowledged_index == log.index
         with pytest.raises(Violation, match="but the log has"):

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.machine.outcome import Completed
+from raftcoord.objects.barrier.operations import Leave
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit, UseReserve
@@ -202,7 +203,7 @@ class Oracle:
         if result[0] not in (Code.WAITING, Code.BUSY) and session:
             self._record_result((session, sequence), operation, result)
             # A large retry of the target gets this result without another entry (`server/api/retries.py`).
-            if isinstance(operation, Cancel) and result[0] == Code.OK:
+            if isinstance(operation, Cancel | Leave) and result[0] == Code.OK:
                 self._record_result((session, operation.target), operation, result[1])
 
     def _end_revoked_sessions(self) -> list[int]:
