@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from raftcoord.server.replica import ReplicaServer
+from raftcoord.simulator.kinds.cli_commands import STATUS, _names_newest_leader
 from raftcoord.simulator.simulation import simulate
 from tests.simulation.small_scenarios import fault, scenario
 
@@ -22,3 +25,14 @@ def test_wrong_readiness_is_caught_while_slow_syncs_continue(monkeypatch: pytest
     result = simulate(scenario(SLOW_DISK, replicas=1, sync_ms=1.0, heal_ms=9000))
     assert "r1 is serving but not ready" in str(result.violation)
     assert result.simulated_s < 8
+
+
+@pytest.mark.parametrize(
+    ("leader", "term", "is_right"), [("r2", 2, True), ("r1", 2, False), (None, 1, False), (None, 3, True)]
+)
+def test_status_command_may_know_a_later_term_but_never_names_a_deposed_leader(
+    leader, term, is_right
+) -> None:
+    rows = [{"name": f"r{each}", "role": "leader", "ready": True, "term": each} for each in (1, 2)]
+    output = json.dumps({"leader": leader, "term": term, "replicas": rows})
+    assert _names_newest_leader(STATUS, output) == is_right

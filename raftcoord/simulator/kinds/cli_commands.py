@@ -118,13 +118,16 @@ async def _run_any_command(caller: Caller, step: Step, value: str) -> None:
 
 
 def _names_newest_leader(command_line: str, output: str) -> bool:
-    """Whether a status report names the ready leader with the highest term. True for other commands."""
+    """Whether a status report names the ready leader with the highest term. True for other commands.
+
+    Replicas respond at different times, so the report may know of a later term, and name no leader.
+    """
     if command_line != STATUS:
         return True
     status = json.loads(output)
     leading = [row for row in status["replicas"] if row.get("role") == "leader" and row["ready"]]
     terms = {row["name"]: row["term"] for row in leading}
-    return bool(terms.get(status["leader"], status["term"]) == max(terms.values(), default=status["term"]))
+    return bool(terms.get(status["leader"], status["term"]) >= max(terms.values(), default=status["term"]))
 
 
 async def _query_web_ui(caller: Caller, step: Step, value: str) -> None:
