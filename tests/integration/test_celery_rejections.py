@@ -218,6 +218,7 @@ def test_celery_worker_that_may_not_write_dead_letters_warns_and_deletes(caplog)
                 with connected(f":{limited}@{cluster.address}", "shop") as connection:
                     send(connection)
                     with receiving(connection) as message:
+                        assert eventually(lambda: "REJECTED TASKS OF" in caplog.text)
                         assert caplog.text.count("REJECTED TASKS OF queues/orders ARE DELETED") == 1
                         message.reject()
                 assert (orders(store).unfinished(), dead_letters(store)) == (0, [])
@@ -233,7 +234,8 @@ def test_celery_rejection_after_the_dead_letter_queue_became_unreachable_warns_a
     with receiving(connection) as message, Client(cluster.address, set_as_default=False) as outside:
         Queue((store.namespace, "queues/orders"), client=outside).configure(dead_letter="elsewhere")
         message.reject()
-    assert ("rejected_tasks_not_kept" in caplog.text, orders(store).unfinished()) == (True, 0)
+    assert orders(store).unfinished() == 0
+    assert eventually(lambda: "rejected_tasks_not_kept" in caplog.text)
 
 
 @pytest.mark.slow
@@ -245,7 +247,7 @@ def test_celery_rejected_task_survives_a_full_store(small_cluster, caplog, is_ov
         with full_store(client, is_overfull=is_overfull), receiving(connection) as message:
             message.reject()
         assert (orders(client).unfinished(), len(dead_letters(client))) == ((1, 0) if is_overfull else (0, 1))
-        assert ("dead_letter_not_stored" in caplog.text) == is_overfull
+        assert eventually(lambda: ("dead_letter_not_stored" in caplog.text) == is_overfull)
 
 
 def test_celery_warns_once_about_each_ignored_queue_argument(connection, caplog):
