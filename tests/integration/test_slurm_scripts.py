@@ -41,6 +41,15 @@ from simulation import simulate
 signal.signal(signal.SIGTERM, lambda *_: (signal.signal(signal.SIGTERM, signal.SIG_IGN), sys.exit(99)))
 simulate(sys.argv[1])
 """
+CLAIM_UNTIL_SIGTERM = f"""#!{sys.executable}
+import pathlib, signal, time
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+pathlib.Path("started").touch()
+signal.sigwait([signal.SIGTERM])
+time.sleep(0.5)
+pathlib.Path("checkpoint").touch()
+"""
 
 
 @pytest.mark.text
@@ -102,6 +111,36 @@ def test_warned_worker_finishes_its_task_and_starts_no_other(worker, tasks, tmp_
     (tmp_path / "finish").touch()
     worker.wait(60)
     assert (tasks.qsize(), tasks.unfinished()) == (1, 1)
+
+
+def test_shell_worker_waits_for_the_checkpoint_if_signals_arrive_together(tmp_path):
+    """Bash mishandles a signal that arrives just after another has interrupted its `wait`."""
+    with job(tmp_path, WORKERS["shell"], {"raftcoord": CLAIM_UNTIL_SIGTERM}) as batch:
+        assert eventually((tmp_path / "started").exists)
+        for number in [signal.SIGUSR1] * 2000 + [signal.SIGTERM] + [signal.SIGUSR1] * 2000:
+            os.kill(batch.pid, number)
+        batch.wait(60)
+        assert (tmp_path / "checkpoint").exists()
+
+
+def test_shell_worker_forwards_a_sigterm_that_arrives_just_before_a_claim(tmp_path):
+    hook = """trap '[[ $BASH_COMMAND != "raftcoord queue claim"* ]] || kill $$' DEBUG"""
+    programs = {"raftcoord": CLAIM_UNTIL_SIGTERM, "hook": hook}
+    with job(tmp_path, WORKERS["shell"], programs, BASH_ENV="./hook") as batch:
+        assert batch.wait(60) == 0  # without the signal, the claim never ends
+
+
+def test_warned_shell_worker_does_not_ask_for_the_queue_size(tmp_path):
+    warned_and_empty = "#!/bin/sh\necho $2 >> calls; kill -USR1 $PPID; exit 124"
+    with job(tmp_path, WORKERS["shell"], {"raftcoord": warned_and_empty}) as batch:
+        batch.wait(60)
+    assert (tmp_path / "calls").read_text().split() == ["claim"]
+
+
+def test_shell_worker_fails_if_its_program_is_missing(tasks, tmp_path):
+    store = {"RAFTCOORD_ADDRESS": tasks.client.address, "RAFTCOORD_NAMESPACE": str(tmp_path)}
+    with job(tmp_path, WORKERS["shell"], {}, **store) as batch:
+        assert batch.wait(60) == 1
 
 
 def test_shell_worker_does_not_mistake_an_outage_for_an_empty_queue(tmp_path):
