@@ -21,10 +21,13 @@ _DEPRECATIONS: Final = (
 )
 # Tests fork processes that have threads on purpose. Since 3.15, the warning about it can raise.
 _IGNORE_FORK: Final = "ignore:This process:DeprecationWarning"
+# Dask warns if this step takes over a second, which depends only on the machine's load.
+_IGNORE_SLOW_DISK: Final = "ignore:Creating scratch directories is taking:UserWarning"
 WARNING_OPTIONS: Final = (
     "-Werror",
     *(f"-Wignore::{category}" for category in _DEPRECATIONS),
     f"-W{_IGNORE_FORK}",
+    f"-W{_IGNORE_SLOW_DISK}",
 )
 
 # The start of each allowed skip message, and why CI may skip that test.
@@ -50,6 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if IS_STRICT:
         config.addinivalue_line("filterwarnings", "error")  # the last filter wins
         config.addinivalue_line("filterwarnings", _IGNORE_FORK)
+    config.addinivalue_line("filterwarnings", _IGNORE_SLOW_DISK)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
