@@ -48,7 +48,7 @@ from raftcoord.objects.queue.operations import (
     PutTimed,
 )
 from raftcoord.objects.queue.options import TimedOptions
-from raftcoord.objects.queue.replica.groups import PLACES_MAX, slot_cost
+from raftcoord.objects.queue.replica.multi_queue import PLACES_MAX, slot_cost
 from raftcoord.objects.store.operations import PARTS_MAX, CommitInOrder
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion

@@ -39,7 +39,7 @@ from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import options
 from raftcoord.objects.queue.client import declarations
-from raftcoord.objects.queue.replica import chunked_deque, groups, queue, serving
+from raftcoord.objects.queue.replica import chunked_deque, multi_queue, queue, serving
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
@@ -129,7 +129,7 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "holders_of_an_object": Bound(serving, "HOLDERS_MAX", (1, 2), (locks, limits)),
     "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),
     "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
-    "places_in_several_lines": Bound(groups, "PLACES_MAX", (6, 18), (limits,)),
+    "places_in_several_lines": Bound(multi_queue, "PLACES_MAX", (6, 18), (limits,)),
     "keys_taken_once": Bound(queue, "ONCE_KEYS_MAX", (1, 2), (limits,)),
     "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # plus the largest item
     # Exceeding these limits closes the connection.

@@ -13,7 +13,6 @@ from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.objects.queue.operations import CancelItem, Nack
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.replica import control, deliveries, items
-from raftcoord.objects.queue.replica.groups import Groups
 from raftcoord.objects.queue.replica.items import (
     Claim,
     Item,
@@ -24,6 +23,7 @@ from raftcoord.objects.queue.replica.items import (
     without_position,
 )
 from raftcoord.objects.queue.replica.key_index import KeyIndex
+from raftcoord.objects.queue.replica.multi_queue import MultiQueueClaims
 from raftcoord.objects.queue.replica.queue import DedupKeys, Queue
 from raftcoord.objects.queue.replica.ready_items import ReadyItems
 from raftcoord.objects.queue.replica.state import Queues
@@ -64,7 +64,7 @@ def prefetch_acknowledges_early() -> Iterator[None]:
 @variant
 def last_delivery_shares_a_batch() -> Iterator[None]:
     """An item on its last delivery is handed out together with other items."""
-    with patched(Groups, _is_delivered_alone=lambda *_: False):
+    with patched(MultiQueueClaims, _is_delivered_alone=lambda *_: False):
         yield
 
 
@@ -290,7 +290,7 @@ def group_wait_restored_on_first_queue_only() -> Iterator[None]:
         for getters, key in self._to_restore:
             del getters[key]
 
-    with patched(Groups, on_restored=broken):
+    with patched(MultiQueueClaims, on_restored=broken):
         yield
 
 

@@ -14,7 +14,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.machine import context, machine, object_kind, session, wait_queue
-from raftcoord.objects.queue.replica import groups, queue
+from raftcoord.objects.queue.replica import multi_queue, queue
 from raftcoord.protocol.errors import Code, LimitReached, ValueTooLarge
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.values import pack_value
@@ -32,7 +32,7 @@ LIMITS = {
         wait_queue.BROADCAST_EXEMPT_WAITERS,
     ],
     "too many locks, leases and claims in this session": [context.HOLDS_PER_SESSION_MAX],
-    "too many calls wait for several queues": [groups.PLACES_MAX],
+    "too many calls wait for several queues": [multi_queue.PLACES_MAX],
     "too many claims on this queue": [HOLDERS_MAX],
     "too many keys that this queue takes once": [queue.ONCE_KEYS_MAX],
     "these items do not fit into one answer; ask for fewer": [queue.GET_BYTES_MAX],

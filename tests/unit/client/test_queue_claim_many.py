@@ -13,7 +13,7 @@ from raftcoord import aio
 from raftcoord.machine.session_cleanup import RELEASED_PER_BATCH_MAX
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelled, PutTimed, Size
-from raftcoord.objects.queue.replica import groups
+from raftcoord.objects.queue.replica import multi_queue
 from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
@@ -47,7 +47,7 @@ def test_claim_many_response_stops_at_byte_limit(newest: Harness) -> None:
 
 
 def test_multi_queue_waiters_are_limited(newest: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(groups, "PLACES_MAX", 12)
+    monkeypatch.setattr(multi_queue, "PLACES_MAX", 12)
     client, wait = newest.open(), ClaimMany([b"a", b"b"], 1, [])
     assert [client.send(wait)[0] for _ in range(2)] == [Code.WAITING] * 2
     newest.restore()
