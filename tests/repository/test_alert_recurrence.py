@@ -54,6 +54,7 @@ FAULTS = {
     "LockStalled": {"lock_stalled_seconds": "600 601"},
     "QueueIdle": {"queue_idle_seconds": "600 601"},
     "QueueStalled": {"queue_stalled": "0 1"},
+    "QueueGroupBlocked": {"queue_blocked_groups": "0 1"},
     "QueueBacklog": {"queue_oldest_ready_seconds": "3600 3601"},
     "SchedulesLate": {"schedules_late_seconds": "300 301"},
     "ConnectionsNearLimit": {"connections_used_ratio": "0.89 0.9"},
