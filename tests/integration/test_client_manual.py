@@ -153,6 +153,29 @@ with raftcoord.Client({cluster.address!r}, session_ttl="1h"), raftcoord.Lock("st
             assert worker.wait(60) == 143
 
 
+def test_docs_queue_worker_finishes_its_job_on_sigterm(cluster: LocalCluster) -> None:
+    blocks = BLOCK.findall((DOCS / "primitives/queues.md").read_text("utf-8"))
+    [worker_source] = [source for _, _, source in blocks if "SIGTERM" in source]
+    source = f"""
+import sys, raftcoord
+client, jobs = raftcoord.Client({cluster.address!r}), raftcoord.Queue("deployed")
+jobs.put("job")
+def handle(claim):
+    print("started", flush=True)
+    sys.stdin.read()
+{worker_source}
+print(jobs.unfinished())
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", source], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as worker:
+        assert worker.stdout is not None
+        assert worker.stdout.readline() == "started\n"
+        worker.terminate()
+        assert worker.communicate(timeout=60)[0] == "0\n"
+        assert worker.returncode == 0
+
+
 @pytest.mark.text
 def test_every_primitive_has_docs_example() -> None:
     sources = "".join(source for page in PAGES for _, source in blocks_of(f"primitives/{page}"))
