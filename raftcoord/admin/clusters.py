@@ -49,6 +49,10 @@ class Cluster(msgspec.Struct, frozen=True):
         is_known = status["identity"] in self.identities
         return is_known or len(group_by_cluster({**self.statuses, address: status})) <= 1
 
+    def has_other_founders(self, founders: object) -> bool:
+        """Whether `founders` prove another cluster. `contains` misses one at the only known address."""
+        return bool(founders and self.founders and founders != self.founders)
+
     def __str__(self) -> str:
         return f"{', '.join(self.statuses)} to {describe_cluster(self.founders)}"
 
