@@ -178,3 +178,13 @@ async def test_standby_connection_needs_no_file(mount, token_file, tmp_path):
             await let_pass(300)
             assert (len(standby), mount.reads) == (2, 0)
             assert standby._ready[0].answered_at > answered_at
+
+
+def test_files_are_read_on_a_loop_that_accepts_no_foreign_executor(token_file):
+    class Loop(asyncio.SelectorEventLoop):  # as in trio-asyncio
+        def run_in_executor(self, executor, function, *arguments):
+            assert executor is None
+            return super().run_in_executor(None, function, *arguments)
+
+    with asyncio.Runner(loop_factory=Loop) as runner:
+        assert runner.run(file_reader.wait_for_read(token_file.read_text)) == OLD.text
