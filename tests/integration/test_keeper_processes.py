@@ -38,19 +38,25 @@ with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME, fenced=True):
     raftcoord.Variable(NAME).set(1)
 print("kept")
 """
+NO_MEMFD = "import os; vars(os).pop('memfd_create', 0)\n"  # as on conda's Python
+NO_LIBC_MEMFD = "import ctypes, sys; ctypes.CDLL = lambda name: None\n"  # as before glibc 2.27
+AS_PID_1 = "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"
+FILL_SHM = 'mount -t tmpfs -o size=4k full /dev/shm && echo > /dev/shm/batch && exec "$@"'
+WITH_FULL_SHM = "unshare", "--mount", "sh", "-c", FILL_SHM, "sh"
+needs_root = pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can unshare")
 
 
 @pytest.fixture
 def start(cluster, tmp_path):
     """Run source text as an application whose deployment has set the variable."""
 
-    def start_application(source, name="job", *, first="", env=None, **options):
+    def start_application(source, name="job", *, first="", env=None, prefix=(), **options):
         (path := tmp_path / f"{name.replace(' ', '_')}.py").write_text(
             first + PRELUDE + textwrap.dedent(source)
         )
         variables = {"RAFTCOORD_ADDRESS": cluster.address, "RAFTCOORD_PAUSE_MAX": "10m", **(env or {})}
         process = subprocess.Popen(
-            [sys.executable, *WARNING_OPTIONS, "-u", path, f"{tmp_path.name}/{name}"],
+            [*prefix, sys.executable, *WARNING_OPTIONS, "-u", path, f"{tmp_path.name}/{name}"],
             env=os.environ | variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -104,7 +110,8 @@ with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME + " of the parent"
     holders = {
         "gevent": start(BUSY_HOLDER, "green", first="from gevent import monkey; monkey.patch_all()"),
         "embedded": start(BUSY_HOLDER, "embedded", first="import sys; sys.executable = None"),
-        "no memfd": start(BUSY_HOLDER, "old", first="import os; vars(os).pop('memfd_create', 0)"),
+        "no memfd": start(BUSY_HOLDER, "old", first=NO_MEMFD),
+        "/dev/shm": start(BUSY_HOLDER, "older", first=NO_MEMFD + NO_LIBC_MEMFD),
         "blocked loop": start(blocked_loop, "blocked"),
         "forked": start(forked, "forked"),
     }
@@ -238,6 +245,53 @@ def test_keeper_that_cannot_start_costs_a_warning(start):
     app = start(source, first="import sys; sys.executable = '/missing/python3'", stderr=subprocess.PIPE)
     out, err = app.communicate()
     assert (out, "keeper_failed" in err, "/missing/python3" in err) == ("held\n", True, True)
+
+
+def test_frozen_application_runs_once_and_warns(start, tmp_path):
+    (program := tmp_path / "python-agent").write_text('#!/bin/sh\ntouch "$0.started"\n')
+    program.chmod(0o700)
+    as_pyinstaller = f"""import sys, raftcoord.client.keeper.kept_core
+sys.frozen, sys.executable, sys.base_exec_prefix = True, {str(program)!r}, {str(tmp_path)!r}"""
+    source = "with raftcoord.Client(), raftcoord.Lock(NAME): print('held')"
+    out, err = start(source, first=as_pyinstaller, stderr=subprocess.PIPE).communicate()
+    assert (out, "keeper_failed" in err, [*tmp_path.glob("*.started")]) == ("held\n", True, [])
+
+
+@needs_root
+def test_full_dev_shm_costs_no_lock_on_a_python_without_memfd(start):
+    app = start(BUSY_HOLDER, first=NO_MEMFD, prefix=WITH_FULL_SHM)
+    assert (app.stdout.read(), app.wait()) == ("held\nkept\n", 0)
+
+
+@needs_root
+def test_full_dev_shm_costs_a_warning_if_there_is_no_other_shared_memory(start):
+    source = "with raftcoord.Client(), raftcoord.Lock(NAME): print('held')"
+    app = start(source, first=NO_MEMFD + NO_LIBC_MEMFD, prefix=WITH_FULL_SHM, stderr=subprocess.PIPE)
+    out, err = app.communicate()
+    assert (out, app.returncode, "keeper_failed" in err, "/dev/shm" in err) == ("held\n", 0, True, True)
+
+
+@needs_root
+def test_pid_1_reaps_the_keepers_of_its_workers_and_no_other_child(start):
+    source = """
+        import psutil, subprocess
+        def children():
+            return {child.pid for child in psutil.Process().children()}
+        with raftcoord.Client(), raftcoord.Lock(NAME):
+            program = subprocess.Popen(["sh", "-c", "exit 7"])  # its zombie is first in line
+            expected = children()
+            for _ in range(3):
+                if not (worker := os.fork()):
+                    raftcoord.Variable(NAME).add()
+                    os._exit(9)
+                os.waitid(os.P_PID, worker, os.WEXITED | os.WNOWAIT)
+                expected.add(worker)
+            deadline = time.monotonic() + 30
+            while children() - expected and time.monotonic() < deadline:
+                time.sleep(0.1)
+            print(children() == expected, program.wait(), os.waitpid(worker, 0)[1] >> 8)
+    """
+    assert start(source, prefix=AS_PID_1).stdout.read() == "True 7 9\n"
 
 
 def test_file_that_reuses_a_closed_descriptor_is_left_alone(start):
