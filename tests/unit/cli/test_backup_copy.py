@@ -14,20 +14,26 @@ from raftcoord.backup.contents import BackupContents, Selection
 from raftcoord.cli import backup_copy
 from raftcoord.cli.backup_copy import FULL, Copier, checkpoint_key
 from raftcoord.cli.backup_export import EXPORTERS
+from raftcoord.objects.queue.client.declarations import put_operation
 from raftcoord.objects.queue.operations import (
     ALL,
+    Ack,
     Claim,
+    ClaimMany,
     Close,
     ConfigureTimed,
     Get,
     Items,
+    Move,
+    Nack,
     Pause,
     Put,
     PutTimed,
     Resume,
     Size,
+    Summarize,
 )
-from raftcoord.objects.queue.options import TimedOptions, as_map
+from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set, Ttl
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, pack_value, unpack_value
@@ -280,3 +286,23 @@ def test_export_adds_stored_bytes_if_json_is_inexact(cluster, blob):
     assert queue == {"kind": "queue", "name": "a/jobs", "options": {"maxsize": 9}}
     assert exact == {"kind": "item", "name": "a/jobs", "value": 1}
     assert base64.b64decode(inexact["value_msgpack"]) == blob
+
+
+def test_copy_keeps_the_order_of_groups_and_their_dead_letters_free(tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_copy, "BATCH_ITEMS_MAX", 2)
+    cluster, dead = Cluster(tmp_path / "store.backup", 9), pack_name("a/dead")
+    options = OptionMap(deliveries_max=2, dead_letters=dead, group_limit=1)
+    cluster.send(put_operation(JOBS, NUMBERS[6:], options, group="g", delay=0.5))  # due before the copy
+    cluster.send(put_operation(JOBS, NUMBERS[:6], options, group="g"))
+    for delay_ms in (0, 0, 0, 0, 60_000):  # two dead letters and a retry
+        cluster.send(Nack(JOBS, cluster.send(Claim(JOBS))[1][0], delay_ms))
+    cluster.back_up(Close(pack_name("a/other")))
+    cluster.send(Close(dead))
+    assert cluster.copy() == ({"queue": 2, "queue item": 7}, {})
+    assert cluster.options == options.values
+    assert cluster.harness.ask(Summarize(dead))[1].ready == 2
+    assert cluster.send(Move(dead, JOBS, 9))[1] == 2
+    for value in [*NUMBERS[2:], *NUMBERS[:2]]:
+        ((_, fence, claimed, *_),) = cluster.send(ClaimMany([JOBS], 9, []))[1]
+        assert claimed == value
+        cluster.send(Ack(JOBS, fence))

@@ -120,6 +120,29 @@ async def test_queue_metrics_report_a_stall_and_no_fault_while_paused(tmp_path: 
         assert seen(*states, "oldest_claim_seconds") == [0] * 4
 
 
+async def test_queue_metrics_count_parked_items_and_blocked_groups(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path, metrics_queues="jobs") as server,
+        aio.Client(server.config.listen, set_as_default=False) as client,
+    ):
+        registry = make_registry(server.observe, str(tmp_path))
+
+        def seen() -> list[float | None]:
+            names = "items", "ready_items", "blocked_groups"
+            return [registry.get_sample_value(f"raftcoord_queue_{name}", {"queue": "jobs"}) for name in names]
+
+        assert seen() == [0, 0, 0]
+        jobs = aio.Queue("jobs", client=client)
+        await jobs.put_many(["hangs", "waits"], group="a")
+        await jobs.put_many(["ready", "waits"], group="b")
+        claim = await jobs.claim()
+        assert seen() == [3, 1, 0]
+        await let_pass(70)
+        assert seen() == [3, 1, 1]
+        await claim.ack()
+        assert seen() == [3, 2, 0]
+
+
 async def test_backup_age_metric_tracks_newest_backup(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         registry = make_registry(server.observe, str(tmp_path))
