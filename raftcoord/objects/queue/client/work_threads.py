@@ -1,0 +1,84 @@
+"""The blocking form of `Queue.work`: the calling thread claims, and other threads run the jobs.
+
+A `ThreadPoolExecutor` refuses jobs once the main thread has ended, and makes a forked process fail at exit.
+
+Invariants:
+  1. Ctrl-C can interrupt the calling thread anywhere, so it takes no lock in Python code. An interrupt in
+     `Thread.start` can leave a `Condition` locked or release it twice, and one in `Thread.join` can mark a
+     running thread as ended. The event loop therefore starts the threads, and waits for the jobs.
+  2. A handler's forked child settles and claims nothing.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import os
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from raftcoord.client import green
+from raftcoord.objects.queue.client.claim_handle import Claim
+from raftcoord.objects.queue.client.validity import call_on_loop
+from raftcoord.objects.queue.client.work import Worker
+from raftcoord.sync.client import SyncClientBase
+
+
+class WorkThreads:
+    """Runs a worker's jobs on threads that start on demand, or with one slot, in the calling thread."""
+
+    def __init__(self, client: SyncClientBase, worker: Worker, handler: Callable[[Any], object]) -> None:
+        self._client, self._worker, self._handler = client, worker, handler
+        self._jobs: queue.SimpleQueue[tuple[contextvars.Context, Claim[Any]] | None] = queue.SimpleQueue()
+        self._thread_count, self._pid = 0, os.getpid()
+
+    def run(self, *, is_inline: bool) -> None:
+        try:
+            while claims := self._client.run(self._worker.claim()):
+                while not is_inline and self._thread_count < len(self._worker.running):
+                    self._add_thread()
+                for claim in claims:
+                    if is_inline:  # the next `claim` or `close` settles it
+                        contextvars.copy_context().run(self._run_job, claim)
+                    else:
+                        self._jobs.put((contextvars.copy_context(), claim))
+            self._client.run(self._worker.close())
+        except BaseException:  # the interrupt may have hit the first `close`
+            if self._pid == os.getpid():
+                self._client.run(self._worker.close())
+            raise
+        finally:
+            self._jobs.put(None)
+        if self._worker.failure is not None:
+            raise self._worker.failure
+
+    def _add_thread(self) -> None:
+        async def start() -> None:
+            thread.start()
+
+        thread = threading.Thread(target=self._serve, name=f"raftcoord-job-{self._thread_count}")
+        if green.has_green_threads():  # a greenlet runs in the hub of the thread that starts it
+            thread.start()
+        else:
+            self._client.run(start())  # invariant 1
+        self._thread_count += 1
+
+    def _serve(self) -> None:
+        while job := self._jobs.get():
+            context, claim = job
+            if self._worker.assign(claim):
+                context.run(self._run_job, claim)
+                call_on_loop(claim._holdings.hold.core, self._worker.settle)
+        self._jobs.put(None)  # for the next thread
+
+    def _run_job(self, claim: Claim[Any]) -> None:
+        try:
+            outcome = self._worker.outcome_of_return(self._handler(claim))
+            if self._pid != os.getpid():
+                raise SystemExit
+        except BaseException as error:
+            if self._pid != os.getpid():  # invariant 2
+                raise
+            outcome = self._worker.outcome_of_error(error)
+        self._worker.end(claim, outcome)
