@@ -33,6 +33,11 @@ func WithDeduplication(key string, window time.Duration) Option {
 	return func(o object) { o["deduplication_key"], o["deduplication_window_ms"] = key, toMs(window) }
 }
 
+// WithGroup makes Put add the item to a group, such as an order or a tenant. A group's items are delivered one
+// at a time and in order, unless SetGroupLimit allows more, and groups take turns. The name has 1 to 255
+// characters. It needs cluster version 9.
+func WithGroup(group string) Option { return func(o object) { o["group"] = group } }
+
 // WithReason records why a delivery failed, in Nack.
 func WithReason(reason string) Option {
 	const reasonMax = 1000 // characters; the cluster keeps only the start anyway

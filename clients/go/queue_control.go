@@ -7,7 +7,7 @@ import (
 
 // The calls in this file need cluster version 6.
 
-// QueueStatus is the state of a queue. A time is 0 if it does not apply.
+// QueueStatus is the state of a queue. A time is 0 if it does not apply. Queue.Parked counts the parked items.
 type QueueStatus struct {
 	Exists                  bool // false for a queue without items, consumers or options
 	Ready, Delayed, Claimed int
@@ -23,13 +23,13 @@ type QueueStatus struct {
 	TimeLimitMs   int64 `json:"time_limit_ms"`
 }
 
-// WaitingItem is a ready or delayed item.
+// WaitingItem is a ready, delayed or parked item.
 type WaitingItem struct {
 	Item
-	ID               string // for ByID; it changes when the item's delay ends
+	ID               string // for ByID; it changes when the item becomes ready
 	Priority         int
 	DeduplicationKey string `json:"deduplication_key"`
-	DueInMs          int64  `json:"due_in_ms"`     // 0 for a ready item
+	DueInMs          int64  `json:"due_in_ms"`     // 0 for a ready or parked item
 	ExpiresInMs      *int64 `json:"expires_in_ms"` // nil without a TTL
 }
 
@@ -53,7 +53,7 @@ func ByKey(key string) Selector { return Selector{"deduplication_key", key} }
 // ByID selects the item with this WaitingItem.ID.
 func ByID(id string) Selector { return Selector{"id", id} }
 
-// OnlyDelayed makes Items skip the ready items.
+// OnlyDelayed makes Items skip the ready and parked items.
 func OnlyDelayed() Option { return func(o object) { o["delayed"] = true } }
 
 // Status returns the queue's counts and ages, and whether it is paused or stalled.
@@ -63,8 +63,8 @@ func (q *Queue) Status(ctx context.Context) (QueueStatus, error) {
 	return status, err
 }
 
-// Items calls visit for the ready items in delivery order, and then for the delayed items, until visit
-// returns an error. An item that moves during the listing may be missing. It accepts OnlyDelayed.
+// Items calls visit for the ready items in delivery order, and then for the delayed and the parked items,
+// until visit returns an error. An item that moves during the listing may be missing. It accepts OnlyDelayed.
 func (q *Queue) Items(ctx context.Context, visit func(WaitingItem) error, options ...Option) error {
 	return visitPages[string](ctx, q.client, "queue/items", apply(object{"name": q.name}, options), visit)
 }
@@ -125,12 +125,12 @@ func (q *Queue) TakeBack(ctx context.Context, fencingToken int64, options ...Opt
 	return q.change(ctx, "queue/take-back", apply(object{"fencing_token": fencingToken}, options), "taken_back")
 }
 
-// Cancel removes one ready or delayed item. It returns false if it is too late: no such item is waiting.
+// Cancel removes one waiting item. It returns false if it is too late: no such item is waiting.
 func (q *Queue) Cancel(ctx context.Context, item Selector) (bool, error) {
 	return q.change(ctx, "queue/cancel", object{item.field: item.value}, "cancelled")
 }
 
-// Reschedule makes one ready or delayed item join the tail of the queue after delay, with a new ID. It
+// Reschedule makes one waiting item join the tail of the queue after delay, with a new ID. It
 // returns false if it is too late: no such item is waiting.
 func (q *Queue) Reschedule(ctx context.Context, item Selector, delay time.Duration) (bool, error) {
 	return q.change(ctx, "queue/reschedule", object{item.field: item.value, "delay_ms": toMs(delay)}, "rescheduled")

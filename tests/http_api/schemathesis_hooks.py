@@ -30,6 +30,7 @@ REFUSALS = (
     r"give exactly one of `expected_revision` and `expected_value`",
     r"`deduplication_window_ms` needs a `deduplication_key`",
     r"give exactly one of `deduplication_key` and `id`",
+    r"give `time_limit_ms`, `group_limit` or both",
     # Item ids and sessions are opaque.
     r"invalid item id",
     r"invalid `once`",

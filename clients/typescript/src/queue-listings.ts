@@ -33,6 +33,10 @@ export interface QueueStatus {
   /** How long workers have taken jobs without acknowledging any. */
   unfinishedMs?: number;
   timeLimitMs?: number;
+  /** The number of jobs that wait for earlier jobs of their group; undefined if there are none. */
+  parked?: number;
+  /** Undefined unless it was set. The default is 1, and 0 is unlimited. */
+  groupLimit?: number;
 }
 
 interface ListedItem<T> {
@@ -43,16 +47,19 @@ interface ListedItem<T> {
   headers: Record<string, string>;
   deduplicationKey?: string;
   lastFailure?: Failure;
+  group?: string;
 }
 
-/** A ready or delayed job. */
+/** A ready, delayed or parked job. */
 export interface WaitingItem<T> extends ListedItem<T> {
-  /** For `cancel` and `reschedule`. It changes when the job's delay ends. */
+  /** For `cancel` and `reschedule`. It changes when the job becomes ready. */
   id: string;
-  /** Undefined for a ready job. */
+  /** Undefined for a ready or parked job. */
   dueInMs?: number;
   /** Undefined without a TTL. */
   expiresInMs?: number;
+  /** True if the job waits for earlier jobs of its group, and otherwise undefined. */
+  isParked?: boolean;
 }
 
 /** A job that a worker is processing. */
@@ -67,13 +74,29 @@ export interface ClaimedItem<T> extends ListedItem<T> {
   timeLeftMs?: number;
 }
 
+/**
+ * A group with parked jobs. It is blocked if all its active jobs keep failing or hang. `blockingClaim` then
+ * names one of them if a worker holds it, and otherwise `blockingItem` does.
+ */
+export interface ItemGroup<T> {
+  name: string;
+  /** The number of jobs that wait for the active jobs. */
+  parked: number;
+  /** The number of jobs that are ready, claimed or waiting for a retry. */
+  active: number;
+  blockingItem?: WaitingItem<T>;
+  blockingClaim?: ClaimedItem<T>;
+}
+
+const NESTED_FIELDS = new Set(["last_failure", "blocking_item", "blocking_claim"]);
+
 /** Converts response fields, such as `age_ms` to `ageMs`. Values and headers keep their keys. */
 export function fromFields(fields: Body): unknown {
   const converted: Body = {};
   for (const [name, value] of Object.entries(fields)) {
     if (name === "sentAt") continue;
     const camelCase = name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
-    converted[camelCase] = name === "last_failure" ? fromFields(value as Body) : value;
+    converted[camelCase] = NESTED_FIELDS.has(name) ? fromFields(value as Body) : value;
   }
   return converted;
 }

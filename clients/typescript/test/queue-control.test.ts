@@ -48,6 +48,51 @@ test("status and claimed jobs", async () => {
   await job.ack();
 });
 
+test("a group is delivered in order, up to its limit", async () => {
+  const { client, queue } = setUp();
+  const group = "order-7";
+  await queue.put(1, { group });
+  await client.transaction({ put: [2, 3].map((value) => ({ name: "jobs", value, group })) });
+  const first = await queue.claim();
+  assert.deepEqual([first.value, first.group, await queue.tryClaim()], [1, group, undefined]);
+  assert.deepEqual([(await queue.status()).parked, await queue.size()], [2, 2]);
+  assert.deepEqual(await queue.groups(), [{ name: group, parked: 2, active: 1 }]);
+  const [listed] = await all(queue.items());
+  assert.deepEqual([listed?.group, listed?.isParked], [group, true]);
+
+  await queue.setGroupLimit(2);
+  const second = await queue.claim();
+  assert.deepEqual([second.value, await queue.tryClaim()], [2, undefined]);
+  await queue.setGroupLimit(0);
+  await (await queue.claim()).ack();
+  const { parked, groupLimit } = await queue.status();
+  assert.deepEqual([parked, groupLimit], [undefined, 0]);
+  for (const job of [first, second]) await job.ack();
+});
+
+test("only the option group makes a group", async () => {
+  const { queue } = setUp();
+  await assert.rejects(queue.put(1, { group: "" }), { code: "bad_request" });
+  await queue.put(1, { group: "order-7" });
+  const job = await queue.claim();
+  await queue.put(2, { headers: job.headers });
+  const next = (await queue.tryClaim()) ?? assert.fail();
+  assert.equal(next.group, undefined);
+  for (const each of [job, next]) await each.ack();
+});
+
+test("a blocked group names its job", async () => {
+  const { queue } = setUp();
+  for (const value of [1, 2]) await queue.put(value, { group: "order-7" });
+  for (let count = 0; count < 5; count++) await (await queue.claim()).nack({ delayMs: 0 });
+  const job = await queue.claim();
+  assert.equal((await queue.groups({ count: 1 }))[0]?.blockingClaim?.fencingToken, job.fencingToken);
+  await job.nack({ delayMs: HOUR_MS, reason: "declined" });
+  const blocking = (await queue.groups())[0]?.blockingItem ?? assert.fail();
+  assert.deepEqual([blocking.lastFailure?.message, await queue.cancel(blocking)], ["declined", true]);
+  assert.equal((await queue.status()).ready, 1);
+});
+
 test("listings follow their pages", async () => {
   const { queue } = setUp();
   for (let count = 0; count < 3; count++) await queue.put("x".repeat(600_000)); // a page ends after two
