@@ -87,9 +87,10 @@ func TestPrivateKeyIsNotPrinted(t *testing.T) {
 	text := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
 	encode := base64.StdEncoding.EncodeToString
 	keys := []string{string(text), encode(text), encode(der), "user: app\npassword: hunter2\n"}
-	for _, start := range []string{"/", "//", "/Ab/", "Ab/", "./\n"} {
+	for _, start := range []string{"/", "//", "/Ab/", "Ab/", "./\n", "./"} {
 		keys = append(keys, start+"q7XkP2mZt9Rw+LbV4nHs8YcJ1uGd6AeF0oTi3KxM5w=")
 	}
+	keys = append(keys, "./"+encode(text)+".pem", "./"+encode(der), "./MHcCAQEEI"+strings.Repeat("q7XkP2mZt9R/", 4))
 	for _, key := range keys {
 		_, err := New(Config{TokenFile: key})
 		equal(t, strings.Contains(err.Error(), "not shown"), true)
@@ -103,6 +104,7 @@ func TestTokenFileErrorNamesThePath(t *testing.T) {
 	existing := filepath.Join(t.TempDir(), strings.Repeat("A", 32))
 	succeeds(t, os.WriteFile(existing, nil, 0o600))
 	paths := []string{existing, "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token"}
+	paths = append(paths, "./ExampleCorpInternalRootCAG2ForTLS.pem", "./3F2ACD9B7E4F1A6C8BD05EFA92C47B1D6E8A0FC3")
 	for _, start := range []string{t.TempDir(), "internal", ".", "~"} {
 		paths = append(paths, start+"/projects/ATLAS/PROD/run2027/simulation/store/Secret")
 	}

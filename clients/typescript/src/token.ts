@@ -15,6 +15,10 @@ const PADDING = /^[\s\u200b;"'`“”„‘’«»]+|[\s\u200b;"'`“”„‘�
 const SECRET = /[a-z2-7]{40,}/gi;
 const BASE64_WINDOWS = /(?=([A-Za-z0-9+/]{32}))/g; // overlapping
 const CAPITALS_MIN = 8; // per window. Random Base64 has 13 on average, and a path has few.
+const DER_KEY = /M(?:..CAQ|I..AgE|II...IBA)[A-Za-z0-9+/]{50}/; // a sequence, then a version
+// A key has few slashes, and a path has many. A shorter name is suspect only if no suffix follows.
+const LONG_NAMES = /[A-Za-z0-9+]{100,}|[A-Za-z0-9+]{40,}(?=[^.]*$)/g;
+const THUMBPRINT = /^[0-9A-F]{40}$/;
 const FIRST_DIRECTORY = /^\/*[^/]+\//; // never just the root: Base64 can start with slashes
 const BASE32 = "abcdefghijklmnopqrstuvwxyz234567";
 
@@ -66,12 +70,22 @@ function readToken(path: string): string {
 /** Whether `path` names no file, and looks like PEM, Base64 or other text with several lines. */
 function isFileContents(path: unknown): boolean {
   const text = String(path); // JavaScript callers may pass a Buffer
-  const isRandom = [...text.matchAll(BASE64_WINDOWS)].some(
-    ([, window = ""]) => window.replace(/[^A-Z]/g, "").length >= CAPITALS_MIN,
-  );
   // Only the first directory must exist, because later ones may not have been created yet.
   const isPath = text.startsWith("~/") || existsSync(FIRST_DIRECTORY.exec(text)?.[0] ?? "");
-  return ((isRandom && !isPath) || /-----BEGIN|\n/.test(text.trim())) && !existsSync(text);
+  const isSuspect = (isRandom(text) && !isPath) || hasKeyAsName(text) || /-----BEGIN|\n/.test(text.trim());
+  return isSuspect && !existsSync(text);
+}
+
+/** Whether a secret seems to have been joined to a directory. */
+function hasKeyAsName(path: string): boolean {
+  const names = path.match(LONG_NAMES) ?? [];
+  return DER_KEY.test(path) || names.some((name) => isRandom(name) && !THUMBPRINT.test(name));
+}
+
+function isRandom(text: string): boolean {
+  return [...text.matchAll(BASE64_WINDOWS)].some(
+    ([, window = ""]) => window.replace(/[^A-Z]/g, "").length >= CAPITALS_MIN,
+  );
 }
 
 /** Also accepts UTF-16 with a byte-order mark, which Windows PowerShell writes. */

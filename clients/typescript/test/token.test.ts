@@ -78,7 +78,7 @@ test("a private key that is passed as the path is not printed", () => {
   const { privateKey } = generateKeyPairSync("ec", { namedCurve: "P-256" });
   const pem = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
   const der = privateKey.export({ type: "pkcs8", format: "der" });
-  const withSlashes = ["/", "//", "/Ab/", "Ab/", "./\n"].map(
+  const withSlashes = ["/", "//", "/Ab/", "Ab/", "./\n", "./"].map(
     (start) => `${start}q7XkP2mZt9Rw+LbV4nHs8YcJ1uGd6AeF0oTi3KxM5w=`,
   );
   for (const key of [
@@ -87,6 +87,9 @@ test("a private key that is passed as the path is not printed", () => {
     der.toString("base64"),
     "user: app\npassword: hunter2\n",
     ...withSlashes,
+    `./${btoa(pem)}.pem`,
+    `./${der.toString("base64")}`,
+    `./MHcCAQEEI${"q7XkP2mZt9R/".repeat(4)}`,
   ]) {
     const pieces = key.match(/.{12}/g) ?? [];
     const isHidden = (error: unknown) => !pieces.some((piece) => inspect(error).includes(piece));
@@ -105,6 +108,8 @@ test("an error about a token file names its path", (t) => {
     existing,
     "/Volumes/Company/Projects/Platform/Deployment/Secrets/Token",
     ...withCapitals,
+    "./ExampleCorpInternalRootCAG2ForTLS.pem",
+    "./3F2ACD9B7E4F1A6C8BD05EFA92C47B1D6E8A0FC3",
   ]) {
     const hasPath = (error: Error) => error.message.includes(tokenFile);
     assert.throws(() => new Client({ tokenFile }), hasPath);
