@@ -67,6 +67,28 @@ async def work(command, name):
         await aio.get_client().transact(finish)
 
 
+class JobFailed(Exception):
+    pass
+
+
+async def process(command, name):
+    async def handle(claim):
+        emit(command, "started", value=claim.value, group=getattr(claim, "group", None))
+        await asyncio.sleep(claim.value["duration_ms"] / 1000)
+        if "fail" in claim.value and claim.deliveries == 1:
+            raise JobFailed(claim.value["fail"])
+        emit(command, "finished", value=claim.value)
+
+    queue = aio.Queue(name)
+    if hasattr(queue, "work"):
+        await queue.work(handle, concurrency=3)
+        return
+    async for claim in queue.claims():  # a release without `work` and groups
+        with contextlib.suppress(JobFailed):
+            async with claim:
+                await handle(claim)
+
+
 async def watch(command, _):
     values = {}
     async for change in aio.get_client().watch(command["prefix"]):
@@ -84,12 +106,14 @@ OPERATIONS = {
     "set": set_variable,
     "add": lambda command, name: aio.Variable(name).add(),
     "put": lambda command, name: aio.Queue(name).put(command["value"]),
+    "put_grouped": lambda command, name: aio.Queue(name).put(command["value"], group=command["group"]),
     "publish": lambda command, name: aio.Pub(name).put(command["value"]),
     "permit": lambda command, name: aio.RateLimit(name, command["limit"], command["per_ms"] / 1000).acquire(),
     "leader": lambda command, name: aio.Election(name).leader(),
     "instances": lambda command, name: aio.Service(name).addresses(),
     "hold": hold,
     "work": work,
+    "process": process,
     "watch": watch,
     "subscribe": subscribe,
 }

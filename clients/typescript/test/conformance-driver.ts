@@ -2,6 +2,7 @@
 import { once } from "node:events";
 import { writeSync } from "node:fs";
 import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
 import { Client, type Lease, RaftcoordError } from "../src/index.js";
 
 interface Command {
@@ -10,6 +11,7 @@ interface Command {
   name: string;
   prefix: string;
   value: unknown;
+  group: string;
   kind: "lock" | "semaphore" | "election" | "service";
   target: number;
   under?: number;
@@ -73,9 +75,22 @@ async function work({ id, name, ttl_ms: ttlMs }: Command, signal: AbortSignal) {
   );
 }
 
+async function processJobs({ id, name, ttl_ms: ttlMs }: Command, signal: AbortSignal) {
+  await client.queue<{ duration_ms: number; fail?: string }>(name, { ttlMs }).work(
+    async ({ value, group, deliveries }) => {
+      emit(id, "started", { value, group });
+      await setTimeout(value.duration_ms);
+      if (value.fail && deliveries === 1) throw new Error(value.fail);
+      emit(id, "finished", { value });
+    },
+    { signal },
+  );
+}
+
 const operations: Record<string, (command: Command, signal: AbortSignal) => Promise<unknown>> = {
   hold,
   work,
+  process: processJobs,
   get: ({ name }, signal) => client.variable(name).get({ signal }),
   add: ({ name }, signal) => client.variable(name).add(1, { signal }),
   leader: ({ name }, signal) => client.election(name).leader({ signal }),
@@ -84,6 +99,9 @@ const operations: Record<string, (command: Command, signal: AbortSignal) => Prom
     client.rateLimit(name, { limit, perMs }).acquire({ signal }),
   async put({ name, value }, signal) {
     await client.queue(name).put(value, { signal });
+  },
+  async put_grouped({ name, value, group }, signal) {
+    await client.queue(name).put(value, { group, signal });
   },
   async put_order({ name }, signal) {
     const order = {

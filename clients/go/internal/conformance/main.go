@@ -22,6 +22,7 @@ type object = map[string]any
 type command struct {
 	ID, Target, Under      int
 	Op, Kind, Name, Prefix string
+	Group                  string
 	Value                  raftcoord.Value
 	Limit                  int
 	MaxLeases              int           `json:"max_leases"`
@@ -93,6 +94,8 @@ func (c command) run(ctx context.Context) (any, error) {
 		return client.Add(ctx, c.Name, 1)
 	case "put":
 		return nil, raftcoord.NewQueue(client, c.Name).Put(ctx, c.Value)
+	case "put_grouped":
+		return nil, raftcoord.NewQueue(client, c.Name).Put(ctx, c.Value, raftcoord.WithGroup(c.Group))
 	case "put_order":
 		return nil, raftcoord.NewQueue(client, c.Name).Put(ctx, object{
 			"id":     "00000000-0000-0000-0000-000000000007",
@@ -112,6 +115,8 @@ func (c command) run(ctx context.Context) (any, error) {
 		return nil, c.hold(ctx, ttl)
 	case "work":
 		return nil, raftcoord.NewQueue(client, c.Name, ttl).Work(ctx, c.handle)
+	case "process":
+		return nil, raftcoord.NewQueue(client, c.Name, ttl).Work(ctx, c.process)
 	case "watch":
 		return nil, client.WatchPrefix(ctx, c.Prefix, func(variables map[string]raftcoord.Variable) error {
 			values := object{}
@@ -168,6 +173,22 @@ func (c command) acquire(ctx context.Context, ttl raftcoord.Option) (*raftcoord.
 		return nil, err
 	}
 	return leadership.Lease, nil
+}
+
+func (c command) process(_ context.Context, job *raftcoord.Job) error {
+	var task struct {
+		Fail       string
+		DurationMs time.Duration `json:"duration_ms"`
+	}
+	if err := job.Value.Decode(&task); err != nil {
+		return err
+	}
+	c.emit("started", object{"value": job.Value, "group": job.Group()})
+	time.Sleep(task.DurationMs * time.Millisecond)
+	if task.Fail != "" && job.Deliveries == 1 {
+		return errors.New(task.Fail)
+	}
+	return c.emit("finished", object{"value": job.Value})
 }
 
 func (c command) handle(ctx context.Context, job *raftcoord.Job) error {
