@@ -24,6 +24,7 @@ from raftcoord import (
     UnsupportedVersion,
     Variable,
     __version__,
+    get_client,
 )
 from raftcoord.cli.app import run
 from raftcoord.client import follower_reads
@@ -79,6 +80,18 @@ from raftcoord import Client, Semaphore
 with Client(sys.argv[1]):
     semaphore = Semaphore(3, "partner")
     print(sum(semaphore.acquire(0) for _ in range(8)))
+"""
+
+TAKE_GROUPED: Final = """
+import sys
+from raftcoord import Client, Queue
+
+with Client(sys.argv[1], session_ttl="5m", timeout="2m"):
+    events = Queue("events")
+    print(events.qsize(), len(list(events.items())), events.status().ready, events.status().delayed)
+    while events.qsize():
+        with events.claim_many(10) as batch:
+            print([claim.value for claim in batch])
 """
 
 
@@ -290,6 +303,43 @@ def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
     with under_load(site):
         install_everywhere(site, is_old=False)
         install_everywhere(site, is_old=True)
+    for name in ("r1", "r2", "r3"):
+        site.stop(name)
+
+
+@pytest.mark.parametrize("site", ["0.15.0"], indirect=True)
+def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
+    site: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def check_groups_are_refused() -> None:
+        for call in (
+            partial(Queue("events").put, 0, group="a"),
+            partial(Queue("events").configure, group_limit=2),
+            partial(Queue("events", group_limit=1).claim, timeout=0),
+            partial(get_client().transact, lambda changes: changes.put(Queue("events"), 0, group="a")),
+        ):
+            with pytest.raises(UnsupportedVersion, match="`raftcoord upgrade`"):
+                call()
+        assert not Queue("events").status().exists
+
+    with under_load(site):
+        check_groups_are_refused()
+        for is_old in (False, True, False):
+            install_everywhere(site, is_old=is_old)
+            check_groups_are_refused()
+        assert FINALIZED in command(site, capsys, "upgrade")
+        events: Queue[int] = Queue("events", group_limit=1)
+        events.put_many([1, 2, 3], group="a")
+        events.put(4, group="b")
+        wait_for_jobs()
+
+        site.start("r3", is_old=True)
+        assert "install raftcoord 0.16.0 or newer" in site.wait_for_failure("r3")
+        site.start("r3")
+        command(site, capsys, "status", "--wait-caught-up", "2m")
+        assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
+    with site.python("-c", TAKE_GROUPED, site.address, is_old=True) as old_client:
+        assert old_client.communicate(timeout=60)[0] == b"4 4 2 0\n[1, 4]\n[2]\n[3]\n"
     for name in ("r1", "r2", "r3"):
         site.stop(name)
 
