@@ -10,7 +10,7 @@ from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Problem
 from raftcoord.protocol.errors import Indeterminate
 
-HTTP_WORKLOADS: Final = ("lock", "queue", "register")
+HTTP_WORKLOADS: Final = ("groups", "lock", "queue", "register")
 FAILURES_MIN: Final = 10  # a rare function may meet a fault in each of its few calls
 
 

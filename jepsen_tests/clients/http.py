@@ -1,4 +1,4 @@
-"""An HTTP client for the register, lock and queue workloads.
+"""An HTTP client for the register, lock, queue and groups workloads.
 
 It follows `docs/reference/openapi.json`, and shares no code with the gateway. Its handles have the methods of
 the Python handles, so the workloads and checkers are the same for both kinds of client.
@@ -23,7 +23,7 @@ import json
 import os
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -350,7 +350,13 @@ class _Queue(_Handle):
     """
 
     def __init__(
-        self, client: HttpObjects, name: str, *, time_limit: float = 0.0, retry_delay: float | None = None
+        self,
+        client: HttpObjects,
+        name: str,
+        *,
+        time_limit: float = 0.0,
+        retry_delay: float | None = None,
+        group_limit: int | None = None,
     ) -> None:
         super().__init__(client, name, time_limit)
 
@@ -363,8 +369,11 @@ class _Queue(_Handle):
         once_for: float = 0.0,
         priority: int = 0,
         headers: dict[str, str] | None = None,
+        group: str | None = None,
     ) -> bool:
         fields = {"value": value, "delay_ms": _ms(delay), "priority": priority, "headers": headers or {}}
+        if group is not None:
+            fields["group"] = group
         if key is not None:
             fields |= {"deduplication_key": str(key), "deduplication_window_ms": _ms(once_for)}
         return bool((await self._write("queue/put", **fields)).body["enqueued"])
@@ -384,12 +393,17 @@ class _Claim(_Handle):
         super().__init__(client, name, time_limit)
         self._wait_s = wait_s
 
-    async def __aenter__(self) -> None:
+    def __await__(self) -> Generator[Any, None, _Claim]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> _Claim:
         response = await self._request_lease("queue/claim", "empty", self._wait_s)
         if response.status != 200:
             raise NotApplied("the queue is empty")
         self._lease, item = self._lease_of(response), response.body
         self.value, self.deliveries, self.headers = item["value"], item["deliveries"], item["headers"]
+        self.fence, self.group = item["fencing_token"], item.get("group")
+        return self
 
     async def ack(self) -> None:
         await self._settle("claim/ack")

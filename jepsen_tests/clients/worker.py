@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Awaitable
 from contextvars import ContextVar
@@ -18,6 +19,7 @@ from raftcoord.protocol.errors import NotApplied, RaftcoordError, Rejected
 
 CALLS_PER_OBJECT: Final = 300  # the linearizability check cannot decide longer histories
 SHORT_TIMEOUTS_S: Final = (0.001, 0.01, 0.1)
+_NOTES_PROCESS: Final = 50  # added to a worker's process number; a client has far fewer workers
 # Set by a client that resends the current call after an attempt that may have taken effect.
 IS_RETRIED: Final = ContextVar("is_retried", default=False)
 
@@ -71,6 +73,7 @@ class Worker:
         self.requests = 0
         self._recorder = recorder
         self._process = number * 100 + thread
+        self._notes_process, self._notes_lock = self._process + _NOTES_PROCESS, threading.Lock()
         self._values = 0
         self._call_counts: dict[str, int] = {}
 
@@ -128,9 +131,17 @@ class Worker:
         self._write("ok", f, key, result)
         return Outcome("ok", result)
 
-    def _write(self, kind: str, f: str, key: str, value: Any, **more: Any) -> None:
+    def note(self, f: str, key: str, value: Any) -> None:
+        """Record an event during a call, as an instant call of another process. Any thread may do this."""
+        with self._notes_lock:
+            for kind in ("invoke", "ok"):
+                self._write(kind, f, key, value, process=self._notes_process)
+
+    def _write(
+        self, kind: str, f: str, key: str, value: Any, process: int | None = None, **more: Any
+    ) -> None:
         self._recorder.write(
-            process=self._process,
+            process=self._process if process is None else process,
             type=kind,
             f=f,
             key=key,

@@ -1,4 +1,4 @@
-"""Batch workload: `claim_many` on queue groups loses no item, and gives each item to one consumer at a time.
+"""Batch workload: `claim_many` on a `QueueGroup` loses no item, and gives an item to one consumer at a time.
 
 A claim that is acknowledged or nacked successfully was held until that call, so its item was not delivered
 again earlier. Any other claim may have ended at any time, with its session or with its batch. Fencing tokens
@@ -44,7 +44,7 @@ class Delivery(NamedTuple):
 class Batches:
     """Claims batches from two or three queues, which each call lists in its own order."""
 
-    description = "queue groups with claim_many"
+    description = "claim_many on several queues"
 
     async def step(self, worker: Worker) -> None:
         key = worker.key("group")

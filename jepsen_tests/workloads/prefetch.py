@@ -67,10 +67,18 @@ async def _process_next(worker: Worker, key: str, loop: Any) -> bool:
 
 def check(calls: Sequence[Call], final_drain: Call) -> Iterator[Problem]:
     """Check the calls on one queue."""
-    puts = [call for call in calls if call.f == PUT and call.type != "fail"]
-    left = set(final_drain.result)
-    seen = {call.result for call in calls if call.f == NEXT and call.type == "ok"} - {None} | left
+    delivered = {call.result for call in calls if call.f == NEXT and call.type == "ok"} - {None}
     finished = {call.value for call in calls if call.f == FINISH}
+    yield from check_finished([call for call in calls if call.f == PUT], delivered, finished, final_drain)
+
+
+def check_finished(
+    puts: Sequence[Call], delivered: set[Any], finished: set[Any], final_drain: Call
+) -> Iterator[Problem]:
+    """Check that each delivered item was put, and that each item was finished or is still in its queue."""
+    puts = [put for put in puts if put.type != "fail"]
+    left = set(final_drain.result)
+    seen = delivered | left
     if strays := seen.difference(*(put.value for put in puts)):
         yield Problem(what=final_drain.key, text=f"delivered but never put: {sorted(strays)}")
     for put in puts:

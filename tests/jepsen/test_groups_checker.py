@@ -1,0 +1,133 @@
+"""Small histories for the checkers of grouped items and of `Queue.work`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from jepsen_tests.backups import Backup, check_backup
+from jepsen_tests.history import Call, calls_of
+from jepsen_tests.workloads import WORKLOADS, groups, jobs
+from jepsen_tests.workloads.queue import FINAL_DRAIN
+from jepsen_tests.workloads.workload import resolve_findings
+from tests.jepsen.history_builder import History, S
+
+ORDERED, LIMITED, UNGROUPED = "ordered0.0", "limited0.0", "ungrouped0.0"
+OVERTAKEN = "2 of group a was delivered while [1] ahead of it had not finished; the limit is 1"
+
+
+def calls(history: History) -> list[Call]:
+    return calls_of(sorted(history.events, key=lambda event: event["time"]))
+
+
+def assert_problem(workload: str, history: History, expected: str | None) -> None:
+    problems = list(resolve_findings(WORKLOADS[workload].check(calls(history))))
+    found = [(problem.is_proven, expected is not None and expected in problem.text) for problem in problems]
+    assert found == ([] if expected is None else [(True, True)]), problems
+
+
+def play(key: str, script: str) -> History:
+    """Build a sequential history of group "a" from steps such as "put 1 2, claim 1, ack? 1, drain 2 / 3".
+
+    A "?" marks an unknown outcome, and a "!" a failure. A slash separates the final drain's batches.
+    """
+    history, claims = History(), dict[int, list[Any]]()
+    group, fences = None if key == UNGROUPED else "a", iter(range(100, 200))
+    for step in script.split(", "):
+        verb, _, rest = step.partition(" ")
+        kind, verb = {"?": "info", "!": "fail"}.get(verb[-1], "ok"), verb.rstrip("?!")
+        batches = [[int(item) for item in batch.split()] for batch in rest.split("/") if batch]
+        if verb == "drain":
+            drained = [[[item, next(fences), group] for item in batch] for batch in batches]
+            history.call(groups.FINAL_DRAIN, None, drained, key=key)
+        elif verb == "put":
+            history.call(groups.PUT, [group, batches[0]], key=key, kind=kind)
+        elif verb == "claim":
+            claims[int(rest)] = [int(rest), next(fences), group]
+            history.call(groups.CLAIM, None, claims[int(rest)], key=key)
+        else:
+            history.call(groups.ACK if verb == "ack" else groups.NACK, claims[int(rest)], key=key, kind=kind)
+    return history
+
+
+@pytest.mark.parametrize(
+    ("key", "script", "problem"),
+    [
+        (ORDERED, "put 1 2, put 3, claim 1, nack 1, claim 1, ack 1, claim 2, drain 2 / 3", None),
+        (ORDERED, "put 1, put 2, claim 1, ack? 1, claim 2, ack 2, drain", None),
+        (ORDERED, "put 1, put 2, claim 1, ack? 1, drain 1 / 2", None),
+        (ORDERED, "put? 1, put 2, drain 2 / 1", None),
+        (ORDERED, "put? 1, put 2, drain 2", None),
+        (ORDERED, "put 1, put 2, claim 2, ack 2, drain 1", OVERTAKEN),
+        (ORDERED, "put 1 2, drain 2 / 1", OVERTAKEN),
+        (ORDERED, "put 1 2, drain 1 2", OVERTAKEN),
+        (ORDERED, "put 1 2, claim 1, claim 2, ack 1, ack 2, drain", OVERTAKEN),
+        (ORDERED, "put 1 2, claim 1, nack 1, claim 2, ack 2, drain 1", OVERTAKEN),
+        (ORDERED, "put 1 2, claim 1, ack? 1, claim 2, ack 2, drain 1", OVERTAKEN),
+        (ORDERED, "put 1 2, claim 1, ack! 1, drain 2", OVERTAKEN),
+        (ORDERED, "put? 1, put 2, claim 1, claim 2, ack 1, ack 2, drain", OVERTAKEN),
+        (ORDERED, "put 1 2, claim 1, ack 1, drain", "2 is lost, or its group is stuck"),
+        (ORDERED, "put? 1 2, drain 1", "2 is lost"),
+        (ORDERED, "put 1, claim 1, ack 1, drain 1", "delivered again although it was acknowledged"),
+        (ORDERED, "put! 1, drain 1", "never put there"),
+        (LIMITED, "put 1 2 3 4, claim 2, claim 1, ack 2, claim 3, ack 3, drain 1 4", None),
+        (LIMITED, "put 1 2 3, claim 1, claim 2, claim 3, ack 1, ack 2, ack 3, drain", "[1, 2] ahead"),
+        (LIMITED, "put 1 2 3, claim 1, nack 1, claim 2, claim 3, ack 2, ack 3, drain 1", "[1, 2] ahead"),
+        (LIMITED, "put 1 2 3, drain 1 2 3", "[1, 2] ahead"),
+        (UNGROUPED, "put 1 2 3, drain 3 2 1", None),
+        (UNGROUPED, "put 1 2 3, drain 3 2", "1 is lost"),
+    ],
+)
+def test_groups_checker_finds_overtaking_exceeded_limits_and_stuck_groups(
+    key: str, script: str, problem: str | None
+) -> None:
+    assert_problem("groups", play(key, script), problem)
+
+
+@pytest.mark.parametrize(
+    ("second_put_at", "group", "problem"),
+    [((1.5, 3), "a", None), ((2.5, 3), "b", None), ((2.5, 3), "a", OVERTAKEN)],
+)
+def test_groups_checker_orders_only_successive_puts_of_one_group(
+    second_put_at: tuple[float, float], group: str, problem: str | None
+) -> None:
+    history = History().call(groups.PUT, ["a", [1]], key=ORDERED, at=(1, 2))
+    history.call(groups.PUT, [group, [2]], key=ORDERED, at=second_put_at, process=2)
+    history.call(groups.FINAL_DRAIN, None, [[[2, 7, group]], [[1, 8, "a"]]], key=ORDERED)
+    assert_problem("groups", history, problem)
+
+
+def test_groups_checker_finds_an_ignored_group() -> None:
+    history = History().call(groups.PUT, ["a", [1]], key=ORDERED)
+    history.call(groups.FINAL_DRAIN, None, [[[1, 7, None]]], key=ORDERED)
+    assert_problem("groups", history, "1 came from group None")
+
+
+@pytest.mark.parametrize(("drained", "is_valid"), [([1, 2, 3], True), ([2, 3], True), ([3, 2], False)])
+def test_groups_checker_follows_a_group_into_a_restored_cluster(drained: list[int], is_valid: bool) -> None:
+    """The first item is claimed and acknowledged during the backup."""
+    history = play(ORDERED, "put 1 2 3, claim 1, ack 1, claim 2, ack 2, drain 3")
+    batches = [[[item, 1000 + number, "a"]] for number, item in enumerate(drained)]
+    restored = History().call(groups.FINAL_DRAIN, None, batches, key=ORDERED)
+    backup = Backup(name="restored-0", begun_at=int(2.5 * S), ended_at=int(6.5 * S))
+    assert (not list(check_backup("groups", calls(history), backup, calls(restored)))) == is_valid
+
+
+@pytest.mark.parametrize(
+    ("running", "is_finished", "left", "problem"),
+    [
+        (3, True, [2], None),
+        (1, True, [1, 2], None),
+        (1, False, [1, 2], None),
+        (1, False, [2], "lost before their work finished: [1]"),
+        (4, True, [2], "4 jobs ran at once, with a concurrency of 3"),
+    ],
+)
+def test_queue_checker_finds_work_that_loses_jobs_or_runs_too_many(
+    running: int, is_finished: bool, left: list[int], problem: str | None
+) -> None:
+    history = History().call(jobs.PUT, [1, 2]).call(jobs.START, [1, running, 3])
+    if is_finished:
+        history.call(jobs.FINISH, 1)
+    assert_problem("queue", history.call(FINAL_DRAIN, None, left), problem)
