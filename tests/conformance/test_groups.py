@@ -111,7 +111,7 @@ def test_all_workers_keep_group_order_and_limits_through_leader_kills(
         leader = cluster.leader(TIMEOUT_S)
         for each in loads:
             each.put_round(producers=[])
-        cluster.stop(leader)
+        cluster.kill(leader)
         load.put_round(drivers)
         cluster.restart(leader)
 
