@@ -84,11 +84,16 @@ def tasks(cluster, tmp_path):
         yield tasks
 
 
+@pytest.fixture
+def store(tasks, tmp_path):
+    """The variables that lead a job to `tasks`."""
+    return {"RAFTCOORD_ADDRESS": tasks.client.address, "RAFTCOORD_NAMESPACE": str(tmp_path)}
+
+
 @pytest.fixture(params=WORKERS)
-def worker(request, tasks, tmp_path):
+def worker(request, store, tmp_path):
     """A worker job that is running its first task."""
     programs = {"simulation.py": SIMULATION, "simulate": SIMULATE}
-    store = {"RAFTCOORD_ADDRESS": tasks.client.address, "RAFTCOORD_NAMESPACE": str(tmp_path)}
     with job(tmp_path, WORKERS[request.param], programs, **store) as batch:
         assert eventually((tmp_path / "started-1").exists)
         yield batch
@@ -137,8 +142,7 @@ def test_warned_shell_worker_does_not_ask_for_the_queue_size(tmp_path):
     assert (tmp_path / "calls").read_text().split() == ["claim"]
 
 
-def test_shell_worker_fails_if_its_program_is_missing(tasks, tmp_path):
-    store = {"RAFTCOORD_ADDRESS": tasks.client.address, "RAFTCOORD_NAMESPACE": str(tmp_path)}
+def test_shell_worker_fails_if_its_program_is_missing(store, tmp_path):
     with job(tmp_path, WORKERS["shell"], {}, **store) as batch:
         assert batch.wait(60) == 1
 
