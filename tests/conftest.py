@@ -78,6 +78,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # otherwise derandomize, and reject `--hypothesis-seed`.
     settings.register_profile("everyday", max_examples=10, deadline=None, derandomize=False)
     settings.register_profile("thorough", max_examples=100, deadline=None, derandomize=False)
+    settings.register_profile("exhaustive", max_examples=1000, deadline=None, derandomize=False)
     settings.load_profile("everyday")
 
 

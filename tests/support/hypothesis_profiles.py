@@ -1,6 +1,6 @@
 """Hypothesis example counts: the full count with `--hypothesis-profile=thorough`, otherwise a tenth.
 
-`tests/conftest.py` registers both profiles.
+`--hypothesis-profile=exhaustive` tries ten times the full count. `tests/conftest.py` registers the profiles.
 """
 
 from __future__ import annotations

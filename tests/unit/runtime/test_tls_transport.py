@@ -25,6 +25,7 @@ from raftcoord.runtime.network import HANDSHAKE_TIMEOUT_S
 from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError, _build_contexts, client_context
 from raftcoord.runtime.tls_transport import _IDLE_BYTES_MAX, TlsTransport
 from tests.support.autojump_loop import jumping_loop, run, until
+from tests.support.hypothesis_profiles import examples
 from tests.support.server_harness import free_address
 
 LARGE = bytes(range(256)) * 20_000
@@ -377,7 +378,7 @@ def _expand(secret: bytes, label: bytes, size: int) -> bytes:
 SIZES = st.sampled_from([1, 2, 5, 21, 22, 23, 300, 16_384, 16_406, 40_000, 300_000])
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(400))
 @given(data=st.data())
 def test_tls_delivers_data_in_order_under_arbitrary_fragmentation(data: st.DataObject) -> None:
     async def scenario() -> None:
@@ -492,7 +493,7 @@ async def test_tls_key_update_flood_closes_connection(tmp_path: Path, data: byte
     assert len(near.above.data) < _IDLE_BYTES_MAX / 20
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(400))
 @given(
     st.lists(
         st.tuples(st.sampled_from([20, 21, 22, 23]), st.integers(0, 17_000), st.binary(max_size=8)),
