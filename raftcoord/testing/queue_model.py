@@ -142,7 +142,10 @@ def _text(groups: _Groups) -> str:
 
 
 class QueueModel:
-    """The model of a `Queue`.
+    """The model of a `Queue` whose items are taken with `get`, in FIFO order.
+
+    It knows no priorities, delays or groups. These change the order, so the model would reject a correct
+    history of a queue that uses them.
 
     Args:
         history: the history to be checked. Without it, long histories are infeasible.

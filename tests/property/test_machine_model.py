@@ -14,6 +14,7 @@ Invariants, checked after every step:
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
 from itertools import islice
@@ -34,6 +35,7 @@ from raftcoord.objects.queue.operations import (
     Claim,
     Close,
     Configure,
+    ConfigureMapped,
     Get,
     ItemsPlaced,
     Nack,
@@ -214,10 +216,14 @@ class Comparison:
         (session,) = self.machine.sessions()
         drained: Counter[bytes] = Counter()
         self._play(Pass(RETRY_DELAY_MS_MAX))  # until all items are due
-        for sequence, name in enumerate(QUEUE_NAMES, 1):
-            resume = Command(session.id, 2 * sequence - 1, 0, Resume(name))
-            drain = Command(session.id, 2 * sequence, 0, Get(name, ALL, wait=False))
-            drained.update(self.machine.apply(self.player.now_ms, [resume, drain]).results[1][1])
+        self.machine.apply(0, [by_leader(SetFullness(QuotaState.HAS_ROOM))])
+        sequences = itertools.count(1)
+        for name in QUEUE_NAMES:
+            unlimited = ConfigureMapped(name, OptionMap(group_limit=0))
+            for operation in (Resume(name), unlimited, Get(name, ALL, wait=False)):
+                command = Command(session.id, next(sequences), 0, operation)
+                ((_, items),) = self.machine.apply(self.player.now_ms, [command]).results
+            drained.update(items)
         assert drained + Counter(queues.dropped) == +there
 
 

@@ -273,6 +273,12 @@ INVARIANTS: Final[dict[str, str]] = {
     "unprocessed items are requeued": (
         "the block of a batch claim requeues the items that it did not process, without counting a delivery"
     ),
+    "group limit": "at most `group_limit` items of a queue group are in progress or in retry back-off",
+    "group order": (
+        "with a `group_limit` of 1, a group's items of one priority are delivered in the order in which they "
+        "joined, and a retry keeps its place"
+    ),
+    "workers": "`work` runs at most `concurrency` jobs at a time, and returns only after they have ended",
     "barriers": "no party leaves a barrier before all parties have arrived",
     "topics": (
         "every published message is in the log once, at the offset returned to its publisher. A "

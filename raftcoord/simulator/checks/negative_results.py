@@ -38,7 +38,10 @@ _LABELS: Final = {
     kind: tuple(labels.split())
     for labels, kinds in {
         "variable": "get watch",
-        "queue": "put put_later put_once put_ranked put_for_once put_brief take take_batch claim claim_many",
+        "queue": (
+            "put put_later put_once put_ranked put_for_once put_brief put_grouped "
+            "take take_batch claim claim_many"
+        ),
         "queue_unfinished": "join",
         "lock": "acquire acquire_read acquire_write acquire_many",
         "semaphore": "acquire_lease",

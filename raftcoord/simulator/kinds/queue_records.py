@@ -2,12 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final
+
+import msgpack
 
 from raftcoord.objects.queue import operations as ops
+from raftcoord.objects.queue.options import Declared
 from raftcoord.simulator.model.store import Number
+
+OPTIONS: Final = (
+    "maxsize",
+    "retry_delay_ms",
+    "deliveries_max",
+    "dead_letters",
+    "unused_ttl_ms",
+    "time_limit_ms",
+    "group_limit",
+)
+
+
+def explicit_options(options: Declared | None) -> dict[str, Any]:
+    """Return the options that an operation sets."""
+    named = {name: getattr(options, name, None) for name in OPTIONS}
+    return {name: value for name, value in named.items() if value is not None}
+
+
+def labels_of(put: ops.Put) -> dict[str, Any]:
+    """Return the optional fields of `Item` that a put sets."""
+    if not isinstance(put, ops.PutLabelled):
+        return {}
+    labels = {name: getattr(put, name) for name in ("priority", "headers", "once_for_ms")}
+    if isinstance(put, ops.PutMapped) and put.options and (put.options.has_group or put.options.has_left_group):
+        labels["group"] = msgpack.unpackb(put.headers)[ops.GROUP_HEADER]
+        labels["has_left_group"] = not put.options.has_group
+    return labels
 
 
 @dataclass(eq=False)
@@ -26,10 +56,13 @@ class Item:
     order: int = 0  # its position among items of the same priority
     failure: list[Any] | None = None  # its time includes the outages before it
     place: ops.Place | None = None  # its id in the last listing that `Queue.learn_places` saw
+    group: str | None = None
+    has_slot: bool = False
+    has_left_group: bool = False  # as a dead letter, until it is moved
 
     def for_other_queue(self) -> Item:
         """Return the item as it enters a dead-letter queue, or returns from one."""
-        return Item(self.value, priority=self.priority, headers=self.headers, failure=self.failure)
+        return Item(self.value, None, self.priority, self.headers, failure=self.failure, group=self.group)
 
 
 @dataclass(eq=False)
@@ -39,10 +72,14 @@ class Queue:
     options: dict[str, Any] = field(default_factory=dict)
     items: list[Item] = field(default_factory=list)
     delayed: list[Item] = field(default_factory=list)
+    parked: list[Item] = field(default_factory=list)  # oldest first
+    slots: Counter[str | None] = field(default_factory=Counter)  # how many each group uses
+    admit_ms: int | None = None  # when parked items get the slots that earlier batches have left free
     # key -> end of its window; None until consumed
     once: dict[bytes, int | None] = field(default_factory=dict)
     idle_since_ms: int | None = None
     is_paused: bool = False
+    last_order: int = 0
     replaced: list[tuple[str, Any]] = field(default_factory=list)  # option values, oldest first
     revoked: list[Number] = field(default_factory=list)  # the fencing tokens of revoked claims
     failure_streak: int = 0  # an upper bound: a replica that loads a snapshot counts from 0
@@ -54,8 +91,8 @@ class Queue:
 
     @property
     def listed(self) -> list[Item]:
-        """The ready and delayed items, in the order of a listing."""
-        return self.items + sorted(self.delayed, key=lambda item: item.due_ms)
+        """The ready, delayed and parked items, in the order of a listing."""
+        return self.items + sorted(self.delayed, key=lambda item: item.due_ms) + self.parked
 
     def learn_places(self, places: list[ops.Place]) -> None:
         """Adopt the ids in a complete listing. They are opaque, so the model cannot predict them."""
@@ -66,17 +103,27 @@ class Queue:
         """Return the first waiting item with this key or id. An id lapses when the item's delay ends."""
         if isinstance(wanted, bytes):
             return next((item for item in self.listed if item.key == wanted), None)
-        items = self.delayed if wanted.priority < 0 else self.items
+        items = self.delayed + self.parked if wanted.priority < 0 else self.items
         return next((item for item in items if item.place == wanted), None)
 
     def remove(self, item: Item) -> None:
-        """Remove a ready or delayed item."""
-        (self.items if item in self.items else self.delayed).remove(item)
+        """Remove a ready, delayed or parked item."""
+        next(items for items in (self.items, self.delayed, self.parked) if item in items).remove(item)
 
     @property
     def waiting(self) -> list[Item]:
-        """The ready and delayed items, without loans and claims."""
-        return self.items + self.delayed
+        """The ready, delayed and parked items, without loans and claims."""
+        return self.items + self.delayed + self.parked
+
+    @property
+    def refuses_gets(self) -> bool:
+        """Whether a group has an unfinished item, and a limit."""
+        return self.options.get("group_limit") != 0 and bool(self.parked or self.slots.total())
+
+    def append(self, item: Item) -> None:
+        """Insert a ready item behind all others of its priority."""
+        self.last_order = item.order = self.last_order + 1
+        self.insert(item)
 
     def insert(self, item: Item) -> None:
         """Insert a ready item by priority and order."""
@@ -108,13 +155,3 @@ class Delivery:
     fence: Number | None = None
     worker: str = ""
     deadline_ms: int | None = None  # when a claim times out
-
-
-class Readable(NamedTuple):
-    """What reads can see of a queue. The default is a queue that does not exist."""
-
-    items: Sequence[list[Any]] = ()  # the fields of `ListedItem`, then the failure
-    claims: Sequence[list[Any]] = ()  # the fields of `ListedClaim`
-    is_paused: bool = False
-    options: dict[str, Any] | None = None
-    may_be_failing: bool = False

@@ -161,6 +161,8 @@ class Store(ObjectKind):
         if run_of is not None and schedules.corrects_client(run_of):
             return Code.CONFLICT, [0, None]
         trial = copy.deepcopy(self.store)
+        for kind in trial.kinds.values():
+            kind.begin_precheck()
         for position, change in enumerate(operation.changes):
             result = trial.attempt(session_id, sequence, change)
             if result is None or result[0] != Code.OK:

@@ -239,6 +239,12 @@ class ObjectKind:
         """Return the objects from which a deferred wait could be served now. Has no side effects."""
         return ()
 
+    def begin_batch(self) -> None:
+        """Handle the start of a batch."""
+
+    def begin_precheck(self) -> None:
+        """Prepare a copy of the model for the trial run that decides whether a transaction is applied."""
+
     def on_written(self, operation: Operation[Any]) -> None:
         """Handle a successful write to an object of any kind."""
 
@@ -478,6 +484,8 @@ class Model:
         """Start a batch at `now_ms`: apply due expiries and cleanup. `effects` lists the completed waits."""
         self.effects = []
         self.now_ms = max(self.now_ms, now_ms)
+        for kind in self.kinds.values():
+            kind.begin_batch()
         self.deferral.begin_batch(applied or Applied())
         self._prune()
         self._expire_due()

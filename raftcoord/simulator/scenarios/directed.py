@@ -38,7 +38,7 @@ from raftcoord.simulator.scenarios.directed_fenced import paused_holders
 from raftcoord.simulator.scenarios.directed_links import LINK_SCENARIOS
 from raftcoord.simulator.scenarios.directed_pipelines import busy_pipelines
 from raftcoord.simulator.scenarios.directed_pushes import pushed_topics
-from raftcoord.simulator.scenarios.directed_queues import crowds, dead_letters, job_controls, prefetching
+from raftcoord.simulator.scenarios.directed_queues import QUEUE_SCENARIOS
 from raftcoord.simulator.scenarios.directed_quota import (
     lost_internal_entries,
     prefix_quotas,
@@ -77,7 +77,7 @@ from raftcoord.testing.world.scheduler import seeded_rng
 SHARE: Final = 0.2  # share of all seeds
 SALT: Final = 7641  # changing it changes which seeds are directed
 # The default weight is 1. Other scenarios rarely cover what these do.
-WEIGHTS: Final = {"job_controls": 10, "crowds": 10, "prefetching": 5}
+WEIGHTS: Final = {"job_controls": 10, "crowds": 10, "prefetching": 5, "queue_groups": 10, "workers": 5}
 WINDOW: Final = 1000  # appends that a leader may have in flight
 
 
@@ -744,10 +744,6 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "pipelines": busy_pipelines,
     "paused_holders": paused_holders,
     "cached_reads": cached_reads,
-    "dead_letters": dead_letters,
-    "job_controls": job_controls,
-    "prefetching": prefetching,
-    "crowds": crowds,
     "probes": probes,
     "restless_beginnings": faults_during_bootstrap,
     "handed_back": leadership_round_trips,
@@ -767,6 +763,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "unused_objects": unused_objects,
     "reserve_writes": reserve_writes,
     "broken_handshakes": broken_handshakes,
+    **QUEUE_SCENARIOS,
     **LINK_SCENARIOS,
     **READER_SCENARIOS,
 }

@@ -1,4 +1,4 @@
-"""The directed scenarios for dead letters, job controls and crowds. `directed.py` registers them."""
+"""The directed scenarios for queue features and crowds. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,22 @@ from raftcoord.testing.world.scheduler import seeded_rng
 
 _FAILURES = {"put_ranked": 3, "claim_nack": 8, "claim_abandon": 1, "claim_ack": 1, "requeue_dead": 2}
 _PREFETCHING = {"put_much_work": 6, "prefetch": 6, "claim_ack": 1, "take_back": 1, "pause_queue": 1}
+_WORKERS = {"put_much_work": 6, "work": 6, "claim_ack": 1, "take_back": 1, "pause_queue": 1}
+_GROUPS = {"put_grouped": 24, "claim_ack": 14, "claim_nack": 10, "work": 6, "prefetch": 3, "ack_and_put": 4}
+_GROUP_EXTRAS = {  # a seed enables about half
+    "set_group_limit": 4,
+    "take_work": 4,
+    "put_work": 3,
+    "claim_abandon": 1,
+    "take_back": 2,
+    "cancel_item": 2,
+    "reschedule_item": 1,
+    "requeue_dead": 1,
+    "take_dead": 1,
+    "clear_ranked": 1,
+    "pause_queue": 1,
+    "queue_status": 3,
+}
 _CONTROLS = {
     "put_once": 6,
     "put_work": 3,
@@ -75,6 +91,32 @@ def prefetching(seed: int) -> Scenario:
     return _with_crashes(seed, rng, rng.choice(("work2", TIMED)), _PREFETCHING, (0, 0, 0, 20, 70, 250))
 
 
+def workers(seed: int) -> Scenario:
+    """Workers run jobs with `work`, with or without a time limit, while clients and leaders crash."""
+    rng = seeded_rng(seed, "workers")
+    return _with_blocking_client(
+        _with_crashes(seed, rng, rng.choice(("work2", TIMED)), _WORKERS, (0, 20, 250))
+    )
+
+
+def queue_groups(seed: int) -> Scenario:
+    """Items of a few groups are retried, parked and dropped, across failovers, snapshots and upgrades."""
+    rng = seeded_rng(seed, "queue_groups")
+    weights = _GROUPS | {kind: weight for kind, weight in _GROUP_EXTRAS.items() if rng.random() < 0.5}
+    name = rng.choice(("jobs", "jobs", "bounded5", "work2", TIMED))  # "jobs" has no options
+    if not name.startswith("work"):  # it has no dead-letter queue
+        weights.pop("requeue_dead", None)
+    base = _with_blocking_client(_with_crashes(seed, rng, name, weights, (0, 0, 0, 20, 70, 250)))
+    budgets = ("admitted_per_batch", "leftovers_per_batch", "served_per_batch")
+    tuning = {budget: 1 for budget in budgets if rng.random() < 0.4}
+    scenario = replace(base, settings=replace(base.settings, tuning=tuning))
+    return with_upgrade(scenario, ("before groups", "this")) if rng.random() < 0.3 else scenario
+
+
+def _with_blocking_client(base: Scenario) -> Scenario:
+    return replace(base, clients=(replace(base.clients[0], is_synchronous=True), *base.clients[1:]))
+
+
 def _with_crashes(
     seed: int, rng: random.Random, name: str, weights: Mapping[str, int], holds_ms: tuple[int, ...]
 ) -> Scenario:
@@ -105,3 +147,8 @@ def _with_crashes(
         faults=sort_faults(fault(at_ms + rng.randrange(200)) for at_ms in range(800, 4000, 800)),
         heal_ms=4500,
     )
+
+
+QUEUE_SCENARIOS = {
+    make.__name__: make for make in (dead_letters, job_controls, prefetching, crowds, workers, queue_groups)
+}

@@ -39,7 +39,7 @@ from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import options
 from raftcoord.objects.queue.client import declarations
-from raftcoord.objects.queue.replica import chunked_deque, multi_queue, queue, serving
+from raftcoord.objects.queue.replica import chunked_deque, multi_queue, parking, queue, serving, storage
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
@@ -96,6 +96,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2, 3), (model,)),
     "served_per_batch": Bound(serving_budget, "SERVED_PER_BATCH_MAX", (0, 1, 2)),
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
+    "admitted_per_batch": Bound(parking, "ADMITTED_PER_BATCH_MAX", (1, 2), (storage, limits)),
+    "leftovers_per_batch": Bound(parking, "LEFTOVERS_PER_BATCH_MAX", (1, 2), (storage, limits)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
     "readers_room_bytes": Bound(reader_quota, "ROOM_BYTES_MIN", (1, 5000)),
     "retry_delay": Bound(options, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcoord.machine.outcome import DONE, OK
+from raftcoord.objects.queue.client import declarations
 from raftcoord.objects.queue.client.validity import ClaimState
 from raftcoord.objects.queue.client.worker_loop import ClaimLoop
 from raftcoord.objects.queue.operations import CancelItem, Nack
@@ -461,4 +462,51 @@ def item_id_ignores_the_position() -> Iterator[None]:
         return remove_item(self, queue, place)
 
     with patched(Queues, remove_item=broken):
+        yield
+
+
+# Groups.
+
+
+@variant
+def group_slot_leaks() -> Iterator[None]:
+    """An item that is dropped or dead-lettered keeps its slot, so its group is blocked permanently."""
+    with patched(Queues, discard=lambda self, queue, items: self.discard_dedup_keys(queue, items)):
+        yield
+
+
+@variant
+def group_slot_doubled() -> Iterator[None]:
+    """A finished item passes its slot on to two parked items."""
+    unpark = Queues._unpark
+
+    def broken(self: Any, queue: Any, group: bytes) -> None:
+        unpark(self, queue, group)
+        if queue.parking.counts[group][1]:
+            queue.parking.count(group, 1)
+            unpark(self, queue, group)
+
+    with patched(Queues, _unpark=broken):
+        yield
+
+
+@variant
+def group_retry_overtaken() -> Iterator[None]:
+    """An item gives up its slot during its back-off, and joins its group again behind its successors."""
+    delay = Queues.delay
+
+    def broken(self: Any, queue: Any, delayed: Any, delay_ms: int, *, is_redelivery: bool) -> None:
+        if queue.parking and is_redelivery and any(map(items.group_of, delayed)):
+            self.free_slots(queue, delayed)
+            delayed, is_redelivery = list(map(items.without_group, delayed)), False
+        delay(self, queue, delayed, delay_ms, is_redelivery=is_redelivery)
+
+    with patched(Queues, delay=broken):
+        yield
+
+
+@variant
+def group_sent_as_plain_header() -> Iterator[None]:
+    """The client sends a put's group only as a header, so the cluster ignores it."""
+    with patched(declarations, replace=lambda record, has_group=None, **fields: replace(record, **fields)):
         yield

@@ -1,0 +1,302 @@
+"""Queue groups against the reference model, in batches of several commands.
+
+The operations of `machine_actions.py` rarely build up a backlog in a group, and come one to a batch.
+
+Invariants, checked after every batch:
+  1. All results and effects match the model, and so do each queue's items, status and groups.
+  2. A twin that is restored from a snapshot now and then has the same results, size and next deadline.
+  3. In the end, every queue can be emptied with claims, and then holds no slot.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.queue import operations as ops
+from raftcoord.objects.queue.options import OptionMap
+from raftcoord.objects.queue.replica.parking import ADMITTED_PER_BATCH_MAX, LEFTOVERS_PER_BATCH_MAX
+from raftcoord.objects.store.operations import CommitWithPartial
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import Cancel, Confirm, ExpireSessions, OpenSession, Return
+from raftcoord.protocol.values import pack_name, pack_value
+from raftcoord.protocol.versions import THIS_RELEASE
+from raftcoord.simulator.checks.oracle import Oracle
+from raftcoord.simulator.kinds.queue_model import Queues
+from raftcoord.simulator.model.store import matches_read
+from raftcoord.simulator.scenarios.knobs import tuned
+from raftcoord.testing.raft_checks.probe import size_of_store
+from raftcoord.testing.world.violation import Violation
+from tests.simulation.broken import VARIANTS
+from tests.support.hypothesis_profiles import examples
+from tests.support.machine_harness import by_leader, entry, restored, snapshot
+
+pytestmark = pytest.mark.slow
+
+JOBS, OTHER, DEAD = NAMES = [pack_name(name) for name in ("jobs", "other", "dead")]
+ANY = Operation[Any]
+
+
+class Store:
+    """A state machine, its twin and the oracle."""
+
+    def __init__(self) -> None:
+        self.machine, self.twin, self.oracle = Machine(KINDS), Machine(KINDS), Oracle()
+        self.queues = self.oracle.model.of(Queues)
+        self.now_ms = 0
+        self.numbers = itertools.count(1)
+        self.sequences: Counter[int] = Counter()
+        self.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+
+    def apply(self, *commands: Command[Any]) -> list[tuple[int, Any]]:
+        """Apply a batch, check invariants 1 and 2, and return the results."""
+        batch = entry(self.now_ms, *commands)
+        applied, of_twin = self.machine.apply_entry(batch), self.twin.apply_entry(batch)
+        self.oracle.apply_entry(self.oracle.index + 1, batch, applied)
+        assert (applied.results, applied.completed) == (of_twin.results, of_twin.completed)
+        assert self.machine.store_bytes == self.twin.store_bytes
+        deadline_ms = self.oracle.model.next_deadline_ms()
+        assert self.machine.next_deadline_ms() == self.twin.next_deadline_ms() == deadline_ms
+        for name in NAMES:
+            for read in (ops.Items(name, ops.PAGE_ITEMS_MAX), ops.Summarize(name), ops.ListGroups(name, 3)):
+                expected, actual = self.oracle.model.read(read), self.machine.query(read)
+                assert matches_read(expected, actual), f"{read}: {actual}, not {expected}"
+        return applied.results
+
+    def restore_twin(self) -> None:
+        data = snapshot(self.machine)
+        assert snapshot(self.twin) == data
+        assert self.machine.store_bytes == size_of_store(self.machine)
+        self.twin = restored(data)
+
+    def open(self) -> int:
+        return self.apply(by_leader(OpenSession(next(self.numbers).to_bytes(16, "big"), 1000, "")))[0][1]
+
+    def command(self, session: int, operation: ANY, *, confirms: bool = False) -> Command[Any]:
+        waits = self.oracle.model.sessions[session].completed_waits
+        acked = [self.sequences[session], *sorted(waits)] if confirms else 0
+        self.sequences[session] += 1
+        return Command(session, self.sequences[session], acked, operation)
+
+    def send(self, session: int, *operations: ANY) -> list[tuple[int, Any]]:
+        return self.apply(*(self.command(session, operation, confirms=True) for operation in operations))
+
+    def put(self, name: bytes, group: str, count: int, options: OptionMap, **fields: Any) -> ops.PutMapped:
+        values = [pack_value(next(self.numbers)) for _ in range(count)]
+        return ops.PutMapped(name, values, options, headers=pack_value({ops.GROUP_HEADER: group}), **fields)
+
+    def acks(self, session: int) -> list[ops.Ack]:
+        names = {queue: name for name, queue in self.queues.table.items()}
+        own = (taken for taken in self.queues.deliveries if taken.session == session)
+        return [ops.Ack(names[taken.queue], taken.fence.assigned) for taken in own if taken.fence]
+
+    def finish(self) -> None:
+        """Check invariant 3."""
+        self.apply(by_leader(ExpireSessions(list(self.oracle.model.sessions))))
+        session = self.open()
+        self.send(session, *map(ops.Resume, NAMES))
+        for _ in range(200):
+            self.now_ms += 100
+            self.send(session, *(ops.ClaimMany([name], ops.CLAIMED_MAX, [], wait=False) for name in NAMES))
+            self.send(session, *self.acks(session))
+            if not any(self.machine.query(ops.Unfinished(name))[1] for name in NAMES):
+                break
+        self.restore_twin()
+        assert self.send(session, *(ops.Get(name, ops.ALL) for name in NAMES)) == [(Code.OK, [])] * len(NAMES)
+
+
+class Run(Store):
+    """Random commands of four sessions. A bare run sets no options, so that an empty queue is deleted."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        self.rng = rng = random.Random(seed)
+        self.is_bare = seed % 3 == 0
+        self.grouped_share = rng.choice([0.9, 0.9, 0.2])
+        self.sessions = [self.open() for _ in range(4)]
+        self.weights = {
+            self._put: 24,
+            self._claim: 15,
+            self._get: 6,
+            self._undo: 6,
+            self._end_claim: 18,
+            self._commit: 6,
+            self._change_item: 5,
+            self._control: 4,
+            self._clear: rng.choice([1, 6]),
+            self._configure: 0 if self.is_bare else rng.choice([1, 6]),
+        }
+        for name in () if self.is_bare else NAMES:
+            times = {"unused_ttl_ms": [None] * 4 + [2000], "time_limit_ms": [None, 300]}
+            options = OptionMap(
+                rng.choice([0, 0, 10]),
+                rng.choice([0, 50]),
+                2,
+                rng.choice([None, JOBS]) if name == DEAD else DEAD,
+                **{option: rng.choice(values) for option, values in times.items()},
+                group_limit=rng.choice([None, 0, 1, 2, 3]),
+            )
+            self.send(self.sessions[0], ops.ConfigureMapped(name, options))
+
+    def play(self, batches: int) -> None:
+        rng = self.rng
+        for _ in range(batches):
+            self.now_ms += rng.choice([0, 0, 0, 1, 1, 30, 150])
+            self.apply(*self._commands(rng.choice([1, 1, 4])))
+            if rng.random() < 0.2:
+                self.restore_twin()
+            if rng.random() < 0.03:
+                self.apply(by_leader(ExpireSessions([self.sessions.pop(rng.randrange(4))])))
+                self.sessions.append(self.open())
+        self.finish()
+
+    def _commands(self, count: int) -> Iterator[Command[Any]]:
+        for make in self.rng.choices(list(self.weights), list(self.weights.values()), k=count):
+            session, name = self.rng.choice(self.sessions), self.rng.choice([JOBS] * 3 + NAMES)
+            yield self.command(session, make(session, name), confirms=self.rng.random() < 0.3)
+
+    def _rarely(self, value: int) -> int:
+        return value if self.rng.random() < 0.2 else 0
+
+    def _key(self) -> bytes:
+        return pack_name(self.rng.randrange(4))
+
+    def _declared(self, **flags: bool) -> OptionMap:
+        declares = not self.is_bare and self.rng.random() < 0.1
+        return OptionMap(group_limit=self.rng.randrange(3) if declares else None, yields=True, **flags)
+
+    def _put(self, session: int, name: bytes, *, may_wait: bool = True) -> ANY:
+        rng = self.rng
+        key = self._key() if rng.random() < 0.2 else None
+        flag = "has_group" if rng.random() < self.grouped_share else rng.choice(["has_left_group", "", ""])
+        return self.put(
+            name,
+            rng.choice("aabc"),
+            1 if key else rng.choice([1, 2, 5]),
+            self._declared(**{flag: True} if flag else {}),
+            key=key,
+            once_for_ms=self._rarely(200) if key else 0,
+            delay_ms=self._rarely(80),
+            priority=self._rarely(3),
+            ttl_ms=self._rarely(rng.choice([30, 60, 150, 600])),
+            wait=may_wait and rng.random() < 0.4,
+        )
+
+    def _claim(self, session: int, name: bytes) -> ANY:
+        rng, wait = self.rng, self.rng.random() < 0.4
+        if rng.random() < 0.5:
+            return ops.ClaimExplained(name, wait=wait)
+        names = rng.sample(NAMES, rng.randint(1, 3))
+        return ops.ClaimManyMapped(names, rng.choice([1, 4]), [self._declared() for _ in names], wait=wait)
+
+    def _get(self, session: int, name: bytes) -> ANY:
+        count = self.rng.choice([1, 1, ops.ALL, 3, 8])
+        return ops.GetMapped(name, count, self._declared(), wait=self.rng.random() < 0.5)
+
+    def _undo(self, session: int, name: bytes) -> ANY:
+        taken = [one.sequence for one in self.queues.deliveries if one.session == session]
+        waits = [wait.sequence for wait in self.oracle.model.waits if wait.session == session]
+        return self.rng.choice([Confirm(), *map(Return, taken), *map(Cancel, waits)])
+
+    def _end_claim(self, session: int, name: bytes) -> ANY:
+        ack = self.rng.choice(self.acks(session) or [ops.Ack(name, 1)])
+        claim = ack.name, ack.fence
+        nack = ops.Nack(*claim, self.rng.choice([None, 0, 200]))
+        others = [ops.Unclaim(*claim), *(() if self.is_bare else [ops.TakeBack(*claim)])]
+        return self.rng.choice([ack, ack, ack, nack, nack, *others])
+
+    def _commit(self, session: int, name: bytes) -> ANY:
+        acks = self.acks(session)
+        puts = [self._put(session, name, may_wait=False) for _ in range(self.rng.randint(not acks, 2))]
+        changes = [*acks[: self.rng.choice([1, 9])], *puts]
+        return CommitWithPartial([], self.rng.sample(changes, len(changes)))
+
+    def _change_item(self, session: int, name: bytes) -> ANY:
+        key = self._key()
+        return self.rng.choice(
+            [ops.CancelItem(name, key), *(ops.Reschedule(name, key, ms) for ms in (0, 90))]
+        )
+
+    def _control(self, session: int, name: bytes) -> ANY:
+        moves = [ops.Move(source, name, count) for source in (DEAD, name) for count in (1, 9)]
+        return self.rng.choice([*moves, *moves, ops.Pause(name), *[ops.Resume(name)] * 4, ops.Close(name)])
+
+    def _clear(self, session: int, name: bytes) -> ANY:
+        return ops.Clear(name, self.rng.choice([2, 4, 5000]))
+
+    def _configure(self, session: int, name: bytes) -> ANY:
+        limits = [OptionMap(group_limit=limit) for limit in (0, 0, 1, 1, 2, 4)]
+        return ops.ConfigureMapped(name, self.rng.choice([*limits, OptionMap(self.rng.choice([0, 5, 10]))]))
+
+
+def play(seed: int) -> None:
+    budgets = [(ADMITTED_PER_BATCH_MAX, LEFTOVERS_PER_BATCH_MAX), (1, 1), (1, 1), (3, 2)]
+    admitted, leftovers = budgets[seed % len(budgets)]
+    with tuned({"admitted_per_batch": admitted, "leftovers_per_batch": leftovers}):
+        Run(seed).play(150)
+
+
+@pytest.mark.parametrize("seed", range(examples(240)))
+def test_queue_groups_match_reference_model(seed: int) -> None:
+    play(seed)
+
+
+@pytest.mark.parametrize("name", ["group_slot_leaks", "group_slot_doubled", "group_retry_overtaken"])
+def test_queue_model_catches_broken_groups(name: str) -> None:
+    with VARIANTS[name].apply(), pytest.raises((Violation, AssertionError), match=r"expected|, not "):
+        [play(seed) for seed in range(10)]
+
+
+def crowded(group_count: int) -> tuple[Store, int]:
+    """Return a store whose queue has no options, and a ready and a parked item in each group."""
+    store = Store()
+    session = store.open()
+    puts = (store.put(JOBS, str(group), 2, OptionMap(has_group=True)) for group in range(group_count))
+    store.send(session, *puts)
+    return store, session
+
+
+def test_clearing_thousands_of_groups_keeps_the_queue_until_its_admission_timer() -> None:
+    count = 2 * ADMITTED_PER_BATCH_MAX + 50
+    store, session = crowded(count)
+    store.send(session, ops.Clear(JOBS, count), ops.Clear(JOBS, count))
+    assert store.queues.table[JOBS].admit_ms is not None
+    store.restore_twin()
+    store.now_ms += 1
+    store.apply()
+    assert store.machine.counts()["queues"] == 0
+
+
+@pytest.mark.parametrize("is_raised", [False, True], ids=["moved", "raised"])
+def test_queue_admits_more_groups_than_fit_into_a_batch(is_raised: bool) -> None:
+    store, session = crowded(ADMITTED_PER_BATCH_MAX + 2 * LEFTOVERS_PER_BATCH_MAX + 50)
+    if is_raised:
+        store.send(session, ops.ConfigureMapped(JOBS, OptionMap(group_limit=0)))
+    else:
+        store.send(session, *[ops.Move(JOBS, OTHER, 1000)] * 2)
+    store.restore_twin()
+    store.now_ms += 1
+    store.apply()
+    assert store.queues.table[JOBS].admit_ms is not None
+    store.finish()
+
+
+@pytest.mark.parametrize(("limit", "code"), [(1, Code.FULL), (0, Code.OK)])
+def test_queue_transaction_counts_on_a_waiting_batch_only_if_no_item_can_be_parked(
+    limit: int, code: Code
+) -> None:
+    store = Store()
+    session = store.open()
+    store.send(session, ops.PutMapped(JOBS, [b"\x01"] * 2, OptionMap(3, group_limit=limit)), ops.Get(JOBS, 3))
+    put = store.put(JOBS, "a", 2, OptionMap(has_group=True), wait=False)
+    assert store.send(session, CommitWithPartial([], [put]))[0][0] == code
