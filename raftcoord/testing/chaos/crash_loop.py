@@ -48,7 +48,7 @@ class CrashStreak:
         return self.count > STREAK_MAX and self.duration_s > min(STREAK_MAX * timeout_s, STREAK_S_MAX)
 
 
-def watch_jobs(on_finished_job: Callable[[Process], None]) -> None:
+def watch_jobs(on_finished_job: Callable[[Process, list[Ack]], None]) -> None:
     """Patch `Dispatcher` permanently, to report each process that acknowledges or gets a queue item.
 
     `calls.py` does not see the acknowledgements that a client sends in the background.
@@ -61,9 +61,10 @@ def watch_jobs(on_finished_job: Callable[[Process], None]) -> None:
         call, process = dispatcher.session.state.find(sequence), current_process()
         if call is not None and process is not None:
             applied = getattr(call.operation, "changes", [call.operation]) if code == Code.OK else []
-            if dispatcher in borrowers or any(isinstance(change, Ack) for change in applied):
+            acks = [change for change in applied if isinstance(change, Ack)]
+            if acks or dispatcher in borrowers:
                 borrowers.discard(dispatcher)
-                on_finished_job(process)
+                on_finished_job(process, acks)
             if any(change.lends for change in applied):
                 borrowers.add(dispatcher)
         on_response(dispatcher, sequence, code, payload)
