@@ -24,7 +24,7 @@ from typing import Any, Final
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series, run_sections
 from benchmarks.harness.host import keeper_of, proportional_bytes, scheduled_s
-from benchmarks.systems import locks
+from benchmarks.systems import locks, postgresql
 
 SECTION: Final = "busy-holders"
 COSTS: Final = "keeper"
@@ -114,12 +114,11 @@ def _rows(stack: contextlib.ExitStack, folder: Path, say: Callable[[str], None])
         ),
         f"Dask {metadata.version('distributed')}": _Row("dask", dask.scheduler_address),
     }
-    if programs := locks.postgresql_programs():
-        version = subprocess.check_output([programs / "postgres", "--version"], text=True).split()[2]
-        address = stack.enter_context(locks.postgresql_server(programs))
-        rows[f"PostgreSQL {version} advisory lock, unreplicated"] = _Row("postgresql", address)
+    if reason := postgresql.skip_reason():
+        say(f"Skipping PostgreSQL, because {reason}")
     else:
-        say("Skipping PostgreSQL, which is not installed. To install it: apt-get install postgresql")
+        server = stack.enter_context(postgresql.postgresql_cluster(folder, standbys=0))
+        rows[f"PostgreSQL {server.version} advisory lock, unreplicated"] = _Row("postgresql", server.address)
     return rows
 
 

@@ -10,17 +10,11 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
-import os
-import shutil
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, Final, Protocol
 
-from benchmarks.systems.servers import Servers
 from raftcoord import Client, Lock, LockLost
 
 _PGRES_TUPLES_OK: Final = 2
@@ -30,34 +24,6 @@ class AnyLock(Protocol):
     def acquire(self) -> object: ...
 
     def release(self) -> object: ...
-
-
-def postgresql_programs() -> Path | None:
-    """Return the directory of PostgreSQL's server programs, which Debian keeps off the PATH."""
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    return Path(found).resolve().parent if found else None
-
-
-@contextlib.contextmanager
-def postgresql_server(programs: Path) -> Iterator[str]:
-    """Run one server on a Unix socket, and yield its connection string. Advisory locks use no disk."""
-    with Servers("postgresql", Path(tempfile.gettempdir())) as servers:
-        if os.geteuid() == 0:  # PostgreSQL refuses to run as root
-            shutil.chown(servers.folder, "nobody")
-            servers.launcher = ("setpriv", "--reuid=nobody")
-
-        def run(program: str, *arguments: str | Path, check: bool = True) -> int:
-            command = [*servers.launcher, programs / program, *arguments]
-            return subprocess.run(command, cwd=servers.folder, capture_output=True, check=check).returncode
-
-        address = f"host={servers.folder} user=bench dbname=postgres"
-        run("initdb", "--no-sync", "--username=bench", "data")
-        servers.run(programs / "postgres", "-D", "data", "-h", "", "-k", servers.folder)
-        servers.wait_for(lambda: None if run("pg_isready", "-d", address, check=False) else address)
-        try:
-            yield address
-        finally:  # SIGKILL would leave a shared memory segment behind
-            run("pg_ctl", "stop", "-D", "data", "-m", "immediate", check=False)
 
 
 class _AdvisoryLock:

@@ -127,6 +127,14 @@ def test_benchmarks_page_says_which_busy_holders_kept_their_lock(tmp_path: Path,
     assert "| raftcoord | lost after 44.9 s | 10 s |\n| other | kept | 2 s |\n" in text_of(copies)
 
 
+def test_benchmarks_page_says_what_survived_each_fault(tmp_path: Path, copies: list[Path]) -> None:
+    others = {"etcd lock": Series(values=(0.54,))}
+    fault = Figure(name="a crash", unit="s", section="postgresql-faults", values=(math.inf,), others=others)
+    page.write([saved(tmp_path / "a", 1, fault)], copies)
+    assert "| a crash | kept | lost after 0.5 s |\n" in text_of(copies)
+    assert "raftcoord 0.1, etcd 3.5.\n" in text_of(copies)
+
+
 def test_sizing_page_relates_memory_to_quota_usage(tmp_path: Path, copies: list[Path]) -> None:
     figure = Figure(
         name="a key", unit="B", section="objects", values=(600,), others={QUOTA: Series(values=(400,))}
