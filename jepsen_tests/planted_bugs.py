@@ -30,6 +30,8 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("deduplication_window_ignored", "queue", (), 20, 1),
     ("prefetch_acknowledges_early", "queue", (), 8, 1),
     ("groups_ignore_priorities", "batches", (), 8, 1),
+    ("group_slot_doubled", "groups", (), 8, 1),
+    ("group_retry_overtaken", "groups", (), 8, 1),
     ("pipeline_continues_after_timeout", "pipeline", (), 8, 1),
     ("waiting_calls_consume_no_permits", "limit", (), 8, 1),
     ("offset_advances_before_delivery", "topic", (), 8, 1),

@@ -128,8 +128,13 @@ class _Delivery(NamedTuple):
     item: int
     fence: int
     group: str | None
-    granted_by: float
+    granted_by: int
     call: Call
+
+
+def _delivery_of(claim: Call) -> _Delivery:
+    item, fence, group = claim.result
+    return _Delivery(item, fence, group, claim.returned_at or 0, claim)
 
 
 @dataclass(slots=True)
@@ -166,23 +171,22 @@ class _Checker:
             for position, item in enumerate(call.value[1])
         }
         self._acks = [call for call in calls if call.f == ACK and call.type != "fail"]
-        claims = [
-            (call.result, call.returned_at, call) for call in calls if call.f == CLAIM and call.type == "ok"
+        claims = [call for call in calls if call.f == CLAIM and call.type == "ok"]
+        drained = [
+            _Delivery(item, fence, group, _DRAINED_AT + 2 * number, final)
+            for number, batch in enumerate(final.result)
+            for item, fence, group in batch
         ]
-        # A history that is truncated at a backup can have an ack without the result of its claim.
-        claims += [(call.value, call.called_at, call) for call in self._acks]
-        claims += [(one, _DRAINED_AT + 2 * n, final) for n, batch in enumerate(final.result) for one in batch]
-        self._deliveries = [
-            _Delivery(item, fence, group, at or 0, call) for (item, fence, group), at, call in claims
-        ]
+        self._deliveries = [*map(_delivery_of, claims), *drained]
         for delivery in self._deliveries:
             if item := self._items.get(delivery.item):
                 item.fences.add(delivery.fence)
-        for delivery in self._deliveries:
-            item = self._items.get(delivery.item)
-            if item and delivery.call.f != CLAIM and delivery.fence == max(item.fences):
-                acked_at = delivery.granted_by + (delivery.call is final)  # after the batch's other claims
-                item.unfinished_until = min(item.unfinished_until, acked_at)
+        # An ack proves no delivery: in a history that ends at a backup, the backup may lack its claim.
+        endings = [(ack.value[0], ack.value[1], ack.called_at) for ack in self._acks]
+        endings += [(one.item, one.fence, one.granted_by + 1) for one in drained]  # after the whole batch
+        for number, fence, invoked_at in endings:
+            if (item := self._items.get(number)) and fence >= max(item.fences, default=0):
+                item.unfinished_until = min(item.unfinished_until, invoked_at)
 
     def problems(self) -> Iterator[Problem]:
         """Yield the first problem, if any. The later checks rely on `_strays`."""

@@ -92,6 +92,8 @@ with Client(sys.argv[1], session_ttl="5m", timeout="2m"):
     while events.qsize():
         with events.claim_many(10) as batch:
             print([claim.value for claim in batch])
+            for claim in batch:
+                claim.ack()
 """
 
 

@@ -104,13 +104,15 @@ def test_groups_checker_finds_an_ignored_group() -> None:
     assert_problem("groups", history, "1 came from group None")
 
 
-@pytest.mark.parametrize(("drained", "is_valid"), [([1, 2, 3], True), ([2, 3], True), ([3, 2], False)])
+@pytest.mark.parametrize(
+    ("drained", "is_valid"), [([1, 2, 3], True), ([2, 3], True), ([3], True), ([3, 2], False), ([], False)]
+)
 def test_groups_checker_follows_a_group_into_a_restored_cluster(drained: list[int], is_valid: bool) -> None:
-    """The first item is claimed and acknowledged during the backup."""
+    """Two items are claimed and acknowledged during the backup, which may contain either."""
     history = play(ORDERED, "put 1 2 3, claim 1, ack 1, claim 2, ack 2, drain 3")
     batches = [[[item, 1000 + number, "a"]] for number, item in enumerate(drained)]
     restored = History().call(groups.FINAL_DRAIN, None, batches, key=ORDERED)
-    backup = Backup(name="restored-0", begun_at=int(2.5 * S), ended_at=int(6.5 * S))
+    backup = Backup(name="restored-0", begun_at=int(2.5 * S), ended_at=int(10.5 * S))
     assert (not list(check_backup("groups", calls(history), backup, calls(restored)))) == is_valid
 
 
