@@ -206,7 +206,7 @@ def test_jepsen_matrix_has_one_http_run_per_supported_workload(monkeypatch):
     planned = []
     monkeypatch.setattr(command_line, "run_matrix", lambda runs, *_: planned.extend(runs))
     command_line.main(["matrix", "--diagonal"])
-    assert sorted(run.workload for run in planned if run.has_http) == ["lock", "queue", "register"]
+    assert sorted(run.workload for run in planned if run.has_http) == ["groups", "lock", "queue", "register"]
 
 
 def test_jepsen_rejects_gateway_nemesis_for_workload_without_http(capsys):
