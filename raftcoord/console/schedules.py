@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
@@ -45,14 +45,13 @@ class ScheduleView(NamedTuple):
             notes.append(f"run by {count} client{'s' if count > 1 else ''}" if count else "not running")
         return "; ".join(notes)
 
-    @property
-    def cells(self) -> tuple[str, ...]:
+    def cells(self, format_name: Callable[[Name], str] = name_text) -> tuple[str, ...]:
         """The table row for `COLUMNS`, with times in the local time zone."""
         status = self.status
         return (
-            name_text(self.name),
+            format_name(self.name),
             escape_controls(status.times),
-            name_text(status.into),
+            format_name(status.into),
             time_text(status.next),
             time_text(status.last),
             f"{status.missed:,}" if status.missed else "",
