@@ -446,10 +446,6 @@ def test_web_ui_shows_a_deadlock_and_the_failure_behind_a_backlog_as_text(tmp_pa
     hostile = "<img src=x onerror=document.title='owned'>"
     namespace = "dask/Scheduler-0f8fad5b-d9cb-469f-a165-70867728950e"
 
-    def wait_until_closed(lock: Lock) -> None:
-        with contextlib.suppress(RaftcoordError):
-            lock.acquire()
-
     with (
         LocalCluster(replicas=1) as cluster,
         Client(cluster.address, name=hostile, namespace=namespace, set_as_default=False) as one,
@@ -460,7 +456,7 @@ def test_web_ui_shows_a_deadlock_and_the_failure_behind_a_backlog_as_text(tmp_pa
         Lock("write-results-table", client=one).acquire()
         Lock(hostile, client=two).acquire()
         for lock in (Lock(hostile, client=one), Lock("write-results-table", client=two)):
-            threading.Thread(target=wait_until_closed, args=(lock,)).start()
+            threading.Thread(target=acquire_until_closed, args=(lock,)).start()
         jobs = Queue("jobs", client=one, retry_delay="1h")
         jobs.put_many(range(20))
         for _ in range(5):
@@ -498,3 +494,128 @@ def test_web_ui_shows_failed_replica_after_failover(tmp_path: Path) -> None:
         assert f"replica-{leader} became unreachable" in browser.run(text_of("#events"))
         assert browser.run(text_of(".replicas [data-tone=bad] h3")) == f"replica-{leader}"
         assert browser.run("document.querySelector('.chart .marks').getAttribute('d')")
+
+
+# The elements that leave the window, their card or their dialog. A table may scroll inside its card.
+OVERFLOWING = """(() => {
+  const scrolls = (one) => one.matches(".card, pre") && getComputedStyle(one).overflowX === "auto";
+  const clips = (one) => scrolls(one) || getComputedStyle(one).textOverflow === "ellipsis";
+  const found = document.documentElement.scrollWidth > innerWidth ? ["the page"] : [];
+  for (const one of document.querySelectorAll(":is(main, header, dialog) *")) {
+    if (!one.checkVisibility() || one.closest("svg")) continue;
+    let box = one.parentElement;
+    while (!clips(box) && !box.matches(".card, .notice, dialog, body")) box = box.parentElement;
+    const [inner, outer] = [one, box].map((each) => each.getBoundingClientRect());
+    if (!clips(box) && inner.right > outer.right + 1) found.push(one.outerHTML.slice(0, 100));
+  }
+  return found.slice(0, 3);
+})()"""
+POD = "celery@billing-worker-7d9f8b6c5d-x2k4p:17-2b44641a"
+
+
+def assert_fits_every_width(browser: Browser, page: str) -> None:
+    for width in (380, 545, 700, 832, 833, 900, 1056, 1057, 1200, 1280, 1440, 1920):  # with the breakpoints
+        browser(
+            "Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=False
+        )
+        assert browser.run(OVERFLOWING) == [], (page, width)
+
+
+def acquire_until_closed(lock: Lock) -> None:
+    with contextlib.suppress(RaftcoordError):
+        lock.acquire()
+
+
+def test_web_ui_keeps_long_names_inside_their_cards_on_every_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "billing_customer_48213_" * 5
+    with LocalCluster(1) as cluster, contextlib.ExitStack() as stack:
+        admin = Admin(cluster.address, secret=cluster.secret)
+        monkeypatch.setenv("RAFTCOORD_TOKEN", admin.add_token(name[:60], admin=True, write=["*", f"{name}/"]))
+        denied = admin.add_token("reader", read=[f"{name}/"])
+        admin.access("on")
+        with (
+            Client(cluster.address, token=denied, set_as_default=False) as reader,
+            pytest.raises(RaftcoordError),
+        ):
+            Variable(name, client=reader).set(1)
+        clients = [
+            stack.enter_context(
+                Client(cluster.address, name=f"{POD}{n}", session_ttl="1m", set_as_default=False)
+            )
+            for n in range(3)
+        ]
+        first = clients[0]
+        jobs = Queue(f"{name}/jobs", client=first, deliveries_max=1, dead_letter=f"{name}/dead")
+        jobs.put_many([name] * 9, headers={name: name})
+        jobs.claim().nack(reason=name)
+        for client in clients:
+            stack.enter_context(Queue(jobs.name, client=client).claim())
+        stack.enter_context(Lock(f"{name}/lock", client=first))
+        for client in clients[1:]:
+            threading.Thread(target=acquire_until_closed, args=(Lock(f"{name}/lock", client=client),)).start()
+        subs = [Sub(f"{name}/news", client=client) for client in clients]
+        Pub(f"{name}/news", client=first).put(1)
+        assert [sub.get(timeout=60) for sub in subs] == [1, 1, 1]
+        Variable(name, client=first).set(name, ephemeral=True)
+        Schedule(f"{name}/nightly", f"{name}/nights", cron="0 6 * * *", client=first).start()
+        url, browser = (
+            stack.enter_context(page_of(cluster)),
+            stack.enter_context(Browser(tmp_path / "profile")),
+        )
+        browser.open(url)
+        browser.until("document.querySelectorAll('#contended .waiters li').length === 2")
+        titles = browser.run("[...document.querySelectorAll('header nav a')].map((one) => one.innerText)")
+        assert len(titles) == 10
+        for title in titles:
+            show_view(browser, title)
+            browser.until(
+                f"document.querySelector('#{title.lower()} td')?.closest('section').innerText.includes('48213')"
+            )
+            assert_fits_every_width(browser, title)
+            if browser.run(f"Boolean(document.querySelector('#{title.lower()} td button.name'))"):
+                browser.run(f"document.querySelector('#{title.lower()} td button.name').click()")
+                browser.until(f"{text_of('#object-title')}.includes('48213')")
+                browser.until(
+                    "document.querySelector('#queue').hidden || document.querySelector('.items li')"
+                )
+                assert_fits_every_width(browser, f"the details in {title}")
+                click(browser, "#object button", "Close")
+        show_view(browser, "Queues")
+        browser.run(
+            "document.querySelector('#queues .card').style.cssText = 'overflow: visible; width: 30rem'"
+        )
+        assert browser.run(OVERFLOWING), "the check must notice a table that leaves its card"
+
+
+BUSY_HOLDER = """
+import ctypes, sys, raftcoord
+with raftcoord.Client(sys.argv[1], name="solver", pause_max="10m", session_ttl=20), raftcoord.Lock("model"):
+    print(flush=True)
+    ctypes.PyDLL(None).sleep(300)  # holds the GIL without using a core
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a keeper")
+def test_web_ui_says_that_a_process_which_holds_the_gil_is_busy(tmp_path: Path) -> None:
+    with (
+        LocalCluster(1) as cluster,
+        Client(cluster.address, set_as_default=False) as client,
+        page_of(cluster) as url,
+        Browser(tmp_path / "profile") as browser,
+        subprocess.Popen(
+            [sys.executable, "-c", BUSY_HOLDER, cluster.address], stdout=subprocess.PIPE
+        ) as solver,
+    ):
+        try:
+            assert solver.stdout is not None
+            assert solver.stdout.readline()
+            threading.Thread(target=acquire_until_closed, args=(Lock("model", client=client),)).start()
+            browser.open(f"{url}#/locks")
+            browser.until(
+                rf"/solver .session \d+. has been busy for \d+ s/.test({text_of('#locks .stalls')})"
+            )
+            assert browser.run(text_of("#verdict")) == "Cluster healthy"
+        finally:
+            solver.kill()
