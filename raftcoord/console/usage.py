@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.admin.admin import Admin
-from raftcoord.console.texts import size_text
+from raftcoord.console.texts import name_text, size_text
 from raftcoord.protocol.quota import PrefixUsage
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.usage import NO_TOKEN_LABEL, Usage, UsageReport
@@ -81,4 +81,4 @@ def prefix_cells(row: PrefixUsage) -> tuple[str, ...]:
 
 
 def _prefix_text(row: PrefixUsage) -> str:
-    return escape_controls(row.prefix) or _NO_PREFIX_LABEL
+    return name_text(escape_controls(row.prefix)) if row.prefix else _NO_PREFIX_LABEL
