@@ -570,9 +570,7 @@ def test_web_ui_keeps_long_names_inside_their_cards_on_every_page(
         assert len(titles) == 10
         for title in titles:
             show_view(browser, title)
-            browser.until(
-                f"document.querySelector('#{title.lower()} td')?.closest('section').innerText.includes('48213')"
-            )
+            browser.until(f"{text_of('#' + title.lower())}.includes('48213')")
             assert_fits_every_width(browser, title)
             if browser.run(f"Boolean(document.querySelector('#{title.lower()} td button.name'))"):
                 browser.run(f"document.querySelector('#{title.lower()} td button.name').click()")
