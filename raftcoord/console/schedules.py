@@ -76,18 +76,8 @@ def find_schedule_problems(schedules: Iterable[ScheduleView], commands: CommandF
 
 
 def removal_command(name: Name, namespace: str | None, commands: CommandFormatter) -> str:
-    """Return the command that deletes a schedule, or "" if its name cannot be passed as an argument.
-
-    Args:
-        namespace: the client's namespace. If it is None, a namespaced name is a `(namespace, name)` pair.
-    """
-    if namespace is None and type(name) is tuple and len(name) == 2:
-        namespace, name = name
-    if type(name) is not str or type(namespace) not in (str, type(None)):
-        return ""
-    return commands.in_namespace(namespace)(
-        "schedule", "rm", *(("--",) if name.startswith("-") else ()), name
-    )
+    """Return the command that deletes a schedule; see `CommandFormatter.for_object`."""
+    return commands.for_object(namespace, ("schedule", "rm"), name)
 
 
 def time_text(time: datetime | None) -> str:

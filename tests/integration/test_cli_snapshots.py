@@ -46,6 +46,7 @@ LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re
 MASKS = [
     (r"(?<= ago on )\S+@\S+:\d+-[0-9a-f]{8}", "client-ID"),
     (r"^(queue +)(?:[\d.]+ KiB|\d+)(?=  jobs )", r"\1SIZE"),  # a failure record has the host name and pid
+    (r"\b\d+\.-1\.\d+\.\d+\b", "ITEM-ID"),  # of a delayed item, which has its due time
     (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?( [A-Z]+| ?[+-][\d:]+)?", "TIME"),

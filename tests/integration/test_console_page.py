@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -550,6 +551,10 @@ def test_web_ui_keeps_long_names_inside_their_cards_on_every_page(
         jobs = Queue(f"{name}/jobs", client=first, deliveries_max=1, dead_letter=f"{name}/dead")
         jobs.put_many([name] * 9, headers={name: name})
         jobs.claim().nack(reason=name)
+        grouped = Queue(f"{name}/orders", client=first)
+        for number in range(3):
+            grouped.put_many([name] * 3, group=f"{name * 2}{number}")
+        grouped.claim().nack(delay="1h", reason=name)
         for client in clients:
             stack.enter_context(Queue(jobs.name, client=client).claim())
         stack.enter_context(Lock(f"{name}/lock", client=first))
@@ -566,6 +571,7 @@ def test_web_ui_keeps_long_names_inside_their_cards_on_every_page(
         )
         browser.open(url)
         browser.until("document.querySelectorAll('#contended .waiters li').length === 2")
+        browser.until(f"{text_of('#stalled')}.includes('is blocked by')")
         titles = browser.run("[...document.querySelectorAll('header nav a')].map((one) => one.innerText)")
         assert len(titles) == 10
         for title in titles:
@@ -581,6 +587,10 @@ def test_web_ui_keeps_long_names_inside_their_cards_on_every_page(
                 assert_fits_every_width(browser, f"the details in {title}")
                 click(browser, "#object button", "Close")
         show_view(browser, "Queues")
+        click(browser, "#queues button.name", f"{name}/jobs")
+        browser.until("document.querySelector('.claims li') && document.querySelector('.dead li')")
+        assert_fits_every_width(browser, "a queue with claims and dead letters")
+        click(browser, "#object button", "Close")
         browser.run(
             "document.querySelector('#queues .card').style.cssText = 'overflow: visible; width: 30rem'"
         )
@@ -617,3 +627,39 @@ def test_web_ui_says_that_a_process_which_holds_the_gil_is_busy(tmp_path: Path) 
             assert browser.run(text_of("#verdict")) == "Cluster healthy"
         finally:
             solver.kill()
+
+
+def test_web_ui_counts_parked_items_and_leads_from_a_blocked_group_to_its_command(
+    raftcoord: Run, tmp_path: Path
+) -> None:
+    hostile = "<img src=x onerror=document.title='owned'>"
+    with (
+        LocalCluster(1) as cluster,
+        Client(cluster.address, session_ttl="1m", set_as_default=False) as client,
+        page_of(cluster) as url,
+        Browser(tmp_path / "profile") as browser,
+    ):
+        orders = Queue("orders", client=client)
+        orders.put_many([hostile, "paid", "shipped"], group=hostile)
+        claim = orders.claim()
+        browser.open(f"{url}#/queues")
+        browser.until(rf"/orders\s+Active/.test({text_of('#queues')})")
+        assert browser.run(text_of("#queues td[data-title=Parked]")) == "2"
+        claim.nack(delay="1h", reason="bad address")
+        browser.until(rf"/orders\s+Blocked group/.test({text_of('#queues')})")
+        show_view(browser, "Overview")
+        click(browser, "#stalled button", "Show how to unblock it")
+        browser.until("document.querySelector('#queue .notice')")
+        notice = browser.run(text_of("#queue .notice"))
+        assert (notice.count(hostile), "bad address" in notice) == (2, True)
+        assert browser.run(text_of("#queue .summary tbody")).split() == [
+            *hostile.split(),
+            "Blocked",
+            "2",
+            "1",
+        ]
+        command = browser.run("[...document.querySelectorAll('#queue .notice code')].at(-1).innerText")
+        assert raftcoord(*shlex.split(command)[1:]).code == 0
+        browser.until("!document.querySelector('#queue .notice')")
+        assert [item.value for item in orders.items() if not item.is_parked] == ["paid"]
+        assert browser.run("document.title") == "raftcoord"

@@ -171,7 +171,7 @@ def test_cli_escapes_characters_that_terminal_cannot_encode(monkeypatch: pytest.
 def test_cli_queue_get_prints_undecodable_item_as_base64(
     capfd: pytest.CaptureFixture[str], count: tuple[str, ...]
 ) -> None:
-    of_a_newer_release = bytes((VERSION_MARKER, 9)) + b"\xd4\x63\x00"
+    of_a_newer_release = bytes((VERSION_MARKER, 255)) + b"\xd4\x63\x00"
     items = [pack_value("a"), of_a_newer_release, pack_value("b")]
 
     def take(request: Any) -> list[Any]:
