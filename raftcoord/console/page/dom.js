@@ -32,7 +32,7 @@ export const facts = (pairs, kind = "facts") =>
   make("dl", { class: kind }, pairs.map(([label, value]) => value !== null && make("div", {}, make("dt", {}, label), make("dd", {}, value))));
 
 export const listed = (texts, count = texts.length) => [
-  texts.map((text, place) => [place ? ", " : "", written(text)]),
+  texts.map((text, place) => [place ? " " : "", make("span", { class: "entry" }, written(text), place < texts.length - 1 && ",")]),
   count > texts.length && quiet(` and ${(count - texts.length).toLocaleString("en")} more`),
 ];
 
