@@ -55,6 +55,12 @@ def test_group_limit_is_declared_by_put_or_claim_and_changed_by_configure(cli: R
     assert cli("queue", "get", "limits", "--all").out.split() == list("012345")
 
 
+def test_claim_with_a_group_limit_warns_about_an_item_without_a_group(cli: Run) -> None:
+    cli("queue", "put", "forgotten", "job")
+    result = cli("queue", "claim", "forgotten", "--group-limit", 1, "--", "true")
+    assert (result.code, "queue 'forgotten' has an item without a group" in result.err) == (0, True)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
