@@ -122,7 +122,7 @@ class Run(Store):
         super().__init__()
         self.rng = rng = random.Random(seed)
         self.is_bare = seed % 3 == 0
-        self.grouped_share = rng.choice([0.9, 0.9, 0.2])
+        self.grouped_share = rng.choice([0.9, 0.6, 0.3])
         self.sessions = [self.open() for _ in range(4)]
         self.weights = {
             self._put: 24,
@@ -164,6 +164,10 @@ class Run(Store):
         for make in self.rng.choices(list(self.weights), list(self.weights.values()), k=count):
             session, name = self.rng.choice(self.sessions), self.rng.choice([JOBS] * 3 + NAMES)
             yield self.command(session, make(session, name), confirms=self.rng.random() < 0.3)
+            if (
+                make in (self._configure, self._clear) and self.rng.random() < 0.5
+            ):  # before the admission timer
+                yield self.command(session, ops.ClaimMany([name], 9, [], wait=False))
 
     def _rarely(self, value: int) -> int:
         return value if self.rng.random() < 0.2 else 0
@@ -178,7 +182,13 @@ class Run(Store):
     def _put(self, session: int, name: bytes, *, may_wait: bool = True) -> ANY:
         rng = self.rng
         key = self._key() if rng.random() < 0.2 else None
-        flag = "has_group" if rng.random() < self.grouped_share else rng.choice(["has_left_group", "", ""])
+        flag = (
+            "has_group"
+            if rng.random() < self.grouped_share
+            else rng.choice(["has_left_group", "", *[None] * 4])
+        )
+        if flag is None:  # bare values, which take faster paths
+            return ops.Put(name, [pack_value(next(self.numbers)) for _ in range(3)], wait=False)
         return self.put(
             name,
             rng.choice("aabc"),
@@ -242,7 +252,8 @@ class Run(Store):
 def play(seed: int) -> None:
     budgets = [(ADMITTED_PER_BATCH_MAX, LEFTOVERS_PER_BATCH_MAX), (1, 1), (1, 1), (3, 2)]
     admitted, leftovers = budgets[seed % len(budgets)]
-    with tuned({"admitted_per_batch": admitted, "leftovers_per_batch": leftovers}):
+    deferring = {"served_per_batch": 1} if seed % 5 == 0 else {}
+    with tuned({"admitted_per_batch": admitted, "leftovers_per_batch": leftovers, **deferring}):
         Run(seed).play(150)
 
 

@@ -81,6 +81,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["dead_letters"](1),
         PROFILES["job_controls"](1),
         PROFILES["unused_objects"](1),
+        calling(*[("put_grouped", "jobs")] * 8, ("queue_status", "jobs")),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

@@ -14,12 +14,14 @@ STORED = {path.stem: load(path.stem) for path in DIRECTORY.glob("*.json")}
 TESTED_IN_ISOLATION = {
     "deliveries are counted": "test_history_checks.py",
     "election safety": "test_raft_checks.py",
+    "group order": "test_group_check.py",
     "nothing is left of ended clients": "test_world_checks.py",
     "one cluster serves": "test_world_checks.py",
     "progress": "test_world_checks.py",
     "real time": "test_oracle.py",
     "replicated entries are durable": "test_raft_checks.py",
     "simulation": "test_world_checks.py",
+    "workers": "test_group_check.py",
 }
 
 
