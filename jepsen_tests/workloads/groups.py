@@ -49,7 +49,7 @@ class Groups:
         key = worker.key(prefix)  # a step makes up to two calls, on one of two queues
         if not worker.take_call_budget(key):
             return
-        options = {"group_limit": LIMITS[prefix], "retry_delay": 0}
+        options: dict[str, Any] = {"group_limit": LIMITS[prefix], "retry_delay": 0}
         outcome = await act(worker, await worker.objects.make_handle("Queue", key, **options), key)
         if isinstance(outcome.result, UnsupportedVersion):  # keep up the load until the cluster is upgraded
             key = worker.key(UNGROUPED)
