@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 MACHINE_PATHS = re.compile(r"(?<![\w.])/(?:home|mnt|root|tmp|Users|work)/")
-MARKDOWN_LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+MARKDOWN_LINK = re.compile(r'\[[^\]]*\]\((?!")([^)\s]+)\)')  # not a call, as in Queue[str]("jobs")
 
 
 def document_violations(path: Path, text: str) -> Iterator[str]:
@@ -33,6 +33,7 @@ def test_docs_lint_flags_dead_link_and_machine_specific_path(tmp_path: Path) -> 
     page = tmp_path / "page.md"
     (tmp_path / "there.md").write_text("")
     assert not list(document_violations(page, "[a](there.md#part) [b](https://x.org/y) [c](#here)"))
+    assert not list(document_violations(page, 'jobs = Queue[str]("jobs")'))
     assert "dead link gone.md" in next(document_violations(page, "see [a](gone.md)"))
     for directory in ("home", "mnt", "root", "tmp", "Users", "work"):
         assert not list(document_violations(page, f"a/{directory}/b"))
