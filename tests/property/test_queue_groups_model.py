@@ -163,11 +163,17 @@ class Run(Store):
     def _commands(self, count: int) -> Iterator[Command[Any]]:
         for make in self.rng.choices(list(self.weights), list(self.weights.values()), k=count):
             session, name = self.rng.choice(self.sessions), self.rng.choice([JOBS] * 3 + NAMES)
-            yield self.command(session, make(session, name), confirms=self.rng.random() < 0.3)
-            if (
-                make in (self._configure, self._clear) and self.rng.random() < 0.5
-            ):  # before the admission timer
-                yield self.command(session, ops.ClaimMany([name], 9, [], wait=False))
+            operations = [make(session, name)]
+            if make == self._configure and self.rng.random() < 0.5:
+                # Bare values run out before the admission timer fires.
+                claim_all = ops.ClaimMany([name], 30, [], wait=False)
+                operations = [claim_all, self._put_bare(name), *operations, claim_all]
+            for operation in operations:
+                yield self.command(session, operation, confirms=self.rng.random() < 0.3)
+
+    def _put_bare(self, name: bytes) -> ANY:
+        """Put items without headers, which take faster paths."""
+        return ops.Put(name, [pack_value(next(self.numbers)) for _ in range(3)], wait=False)
 
     def _rarely(self, value: int) -> int:
         return value if self.rng.random() < 0.2 else 0
@@ -187,8 +193,8 @@ class Run(Store):
             if rng.random() < self.grouped_share
             else rng.choice(["has_left_group", "", *[None] * 4])
         )
-        if flag is None:  # bare values, which take faster paths
-            return ops.Put(name, [pack_value(next(self.numbers)) for _ in range(3)], wait=False)
+        if flag is None:
+            return self._put_bare(name)
         return self.put(
             name,
             rng.choice("aabc"),

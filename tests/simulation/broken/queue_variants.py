@@ -131,8 +131,8 @@ def dead_letters_lose_their_failures() -> Iterator[None]:
     """An item loses its last failure when it moves to or from a dead-letter queue."""
     for_other_queue = items.for_other_queue
 
-    def broken(item: Item) -> Item:
-        moved = for_other_queue(item)
+    def broken(item: Item, **options: bool) -> Item:
+        moved = for_other_queue(item, **options)
         return item_of(*moved[:-1]) if isinstance(moved, items.FailedItem) else moved
 
     with patched(deliveries, for_other_queue=broken), patched(control, for_other_queue=broken):
