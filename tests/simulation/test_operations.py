@@ -73,6 +73,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(Oracle, "check_response", watched)
     one = msgspec.structs.replace(calling(), clients=tuple(map(_plan, THEMES)))
+    parking = Step(kind="put_grouped", name="jobs", count=2), Step(kind="queue_status", name="jobs")
     for scenario in (
         one,
         PROFILES["recipes"](2),
@@ -81,7 +82,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["dead_letters"](1),
         PROFILES["job_controls"](1),
         PROFILES["unused_objects"](1),
-        calling(*[("put_grouped", "jobs")] * 8, ("queue_status", "jobs")),
+        msgspec.structs.replace(one, clients=(ClientPlan(threads=(parking,)),)),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

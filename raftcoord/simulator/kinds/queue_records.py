@@ -34,9 +34,10 @@ def labels_of(put: ops.Put) -> dict[str, Any]:
     if not isinstance(put, ops.PutLabelled):
         return {}
     labels = {name: getattr(put, name) for name in ("priority", "headers", "once_for_ms")}
-    if isinstance(put, ops.PutMapped) and put.options and (put.options.has_group or put.options.has_left_group):
+    options = put.options if isinstance(put, ops.PutMapped) else None
+    if options and (options.has_group or options.has_left_group):
         labels["group"] = msgpack.unpackb(put.headers)[ops.GROUP_HEADER]
-        labels["has_left_group"] = not put.options.has_group
+        labels["has_left_group"] = not options.has_group
     return labels
 
 
