@@ -16,8 +16,9 @@ import io
 import json
 import os
 import sys
-from typing import Final, TextIO
+from typing import Any, Final, TextIO
 
+from raftcoord.console.texts import name_text, plain_name_text
 from raftcoord.protocol.sanitize import escape_lines
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 
@@ -53,6 +54,11 @@ class _ClosedStream(io.RawIOBase):
 
     def write(self, data: object) -> int:
         raise OSError(f"cannot print the result: {self.name} is closed; to discard it, use >/dev/null")
+
+
+def printed_name(name: Any) -> str:
+    """Format a name for standard output. Scripts pass names on, so only a terminal gets quotes for blanks."""
+    return name_text(name) if sys.stdout.isatty() else plain_name_text(name)
 
 
 def replace_closed_streams() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -71,14 +71,14 @@ def load_cells(row: Usage) -> tuple[str, str]:
     return f"{100 * row.busy_share:.1f} %", f"{row.requests_per_s:,.0f}{denied}"
 
 
-def prefix_cells(row: PrefixUsage) -> tuple[str, ...]:
+def prefix_cells(row: PrefixUsage, format_name: Callable[[Any], str] = name_text) -> tuple[str, ...]:
     """Format a prefix for a table with `PREFIX_COLUMNS`."""
-    usage = _prefix_text(row), size_text(row.used_bytes)
+    usage = _prefix_text(row, format_name), size_text(row.used_bytes)
     if row.quota_bytes is None:
         return *usage, "none"
     percent = f"{100 * row.used_bytes // row.quota_bytes:,} %"
     return *usage, size_text(row.quota_bytes), percent, _STATE_TEXTS.get(row.state, row.state)
 
 
-def _prefix_text(row: PrefixUsage) -> str:
-    return name_text(escape_controls(row.prefix)) if row.prefix else _NO_PREFIX_LABEL
+def _prefix_text(row: PrefixUsage, format_name: Callable[[Any], str] = name_text) -> str:
+    return format_name(escape_controls(row.prefix)) if row.prefix else _NO_PREFIX_LABEL

@@ -18,9 +18,9 @@ from raftcoord.cli.backup_copy import FULL, Copier, NonEmpty, Report
 from raftcoord.cli.backup_export import EXPORTERS
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import address_option, connected_client, given_commands, root_option
-from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.cli.output import echo, echo_best_effort, printed_name
 from raftcoord.client.addresses import namespace_from_environment
-from raftcoord.console.texts import count_text, name_text
+from raftcoord.console.texts import count_text
 from raftcoord.objects.client.names_handle import KINDS, checked_prefix
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
@@ -202,6 +202,6 @@ def _report_lines(report: Report, verb: str, contents: BackupContents, *, verbos
 
 def _name_lines(keys: Collection[bytes], *, verbose: bool) -> Iterator[str]:
     for key in islice(keys, None if verbose else _NAMES_SHOWN_MAX):
-        yield f"  {name_text(split_key(key)[1])}"
+        yield f"  {printed_name(split_key(key)[1])}"
     if not verbose and len(keys) > _NAMES_SHOWN_MAX:
         yield f"  and {len(keys) - _NAMES_SHOWN_MAX:,} more; list them with --verbose"

@@ -9,7 +9,7 @@ import click
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import AliasedGroup, given_commands
-from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.cli.output import echo, echo_best_effort, printed_name
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
 from raftcoord.console.usage import PREFIX_COLUMNS, prefix_cells
@@ -77,4 +77,4 @@ def _warn_about_namespace(prefix: str) -> None:
 
 
 def _print_table(rows: list[PrefixUsage]) -> None:
-    table_console().print(make_table(PREFIX_COLUMNS, map(prefix_cells, rows)))
+    table_console().print(make_table(PREFIX_COLUMNS, (prefix_cells(row, printed_name) for row in rows)))

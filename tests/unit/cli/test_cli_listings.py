@@ -69,6 +69,30 @@ async def test_people_see_a_stray_space_and_scripts_get_the_plain_name(
                 assert (text.count(" mail"), text.count('" mail"')) == (2, 2 * is_terminal)
 
 
+@pytest.mark.parametrize("is_terminal", [False, True])
+async def test_only_a_terminal_gets_quotes_in_listings_and_results(
+    is_terminal: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = {
+        ("queue", "items", "jobs"): " order",
+        ("queue", "status", "jobs"): " dead",
+        ("schedule", "run", "daily"): " mail",
+        ("quota", "set", " shop/", "1MB"): " shop/",
+        ("quota", "list"): " shop/",
+        ("end-session", "client", "--dry-run"): " report",
+    }
+    async with staged(tmp_path) as stage:
+        client, address = await stage.client("client"), stage.server.config.listen
+        await aio.Queue("jobs", client=client, deliveries_max=1, dead_letter=" dead").put(1, key=" order")
+        await aio.Schedule("daily", " mail", every="1d", client=client).start()
+        await aio.Lock(" report", client=client).acquire()
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+        for words, name in commands.items():
+            assert await asyncio.to_thread(run, ["--address", address, *words]) == 0
+            text = capsys.readouterr().out
+            assert (name in text, f'"{name}"' in text) == (True, is_terminal), text
+
+
 class Writes(io.StringIO):
     count = 0
 
