@@ -7,7 +7,10 @@ import pytest
 
 from raftcoord import Client, LocalCluster, Queue
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks safely beside threads")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks safely beside threads"),
+]
 
 HEAD = """
 import os, signal, sys, threading, time

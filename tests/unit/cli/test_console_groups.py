@@ -113,6 +113,16 @@ async def test_idle_workers_beside_parked_items_raise_no_alarm(operator: Operato
         await claim.ack()
 
 
+async def test_command_whose_item_was_retried_meanwhile_points_to_the_status(
+    operator: Operator, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await poison(orders := await operator.queue())
+    command = await operator.command(VIEWS[0], "delete it")
+    assert await orders.reschedule("1h", id=(await orders.groups())[0].blocked_by.id)
+    assert await asyncio.to_thread(run, shlex.split(command)[1:]) == 1
+    assert "queue status orders` again" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("view", VIEWS)
 @pytest.mark.parametrize(
     ("purpose", "head"), [("retry the item now", ["poison", "paid"]), ("delete it", ["paid"])]

@@ -6,7 +6,7 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import ConfigureTimed
-from raftcoord.objects.queue.options import TimedOptions
+from raftcoord.objects.queue.options import OptionMap, TimedOptions
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.values import pack_name
 from tests.support.fake_replica import Peer, unconnected
@@ -83,4 +83,4 @@ async def test_queue_calls_keep_omitted_options(peer: Peer, client):
     await client.transact(lambda transaction: transaction.put(queue, 2))
     await queue.get()
     await queue.configure(maxsize=5)
-    assert harness.machine.kind("queues").table[KEY].options.values == (5, 8, 7, b"\xa1d", 6000, None)
+    assert harness.machine.kind("queues").table[KEY].options == OptionMap(5, 8, 7, b"\xa1d", 6000)
