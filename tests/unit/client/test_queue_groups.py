@@ -8,6 +8,7 @@ import pickle
 
 import pytest
 
+import raftcoord
 from raftcoord import BadRequest, ClaimRequired, UnsupportedVersion, aio
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
 from raftcoord.protocol.errors import Code
@@ -72,6 +73,13 @@ async def test_forwarded_header_makes_no_group():
             await jobs.put(2, headers=claim.headers)
             await jobs.put(3, headers=claim.headers, group="b")
         assert await listed(jobs) == [(2, None, False), (3, "b", False)]
+
+
+@pytest.mark.parametrize("api", [aio, raftcoord])
+def test_program_may_store_its_own_group_on_a_claim(api):
+    claim = object.__new__(api.Claim)
+    claim.group = "mine"
+    assert claim.group == "mine"
 
 
 async def test_put_keeps_its_group_when_its_declared_limit_was_replaced():
