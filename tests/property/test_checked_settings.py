@@ -69,6 +69,11 @@ def test_setting_that_passes_the_check_constructs_a_replica(setting: str, data: 
     run(construct())
 
 
+@pytest.mark.parametrize("flag", ["data-dir", "backup-dir"])
+def test_check_refuses_a_nul_after_a_tilde(flag: str) -> None:
+    assert main(["--name=r1", "--data-dir=unused", f"--{flag}=~\0", "--check"]) == ExitCode.CONFIG
+
+
 # A running replica must not use a random address or path.
 RUNNABLE = {name: VALUES[name] for name in VALUES if name.startswith(("metrics_", "secret", "snapshot_"))}
 
