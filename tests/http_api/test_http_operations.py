@@ -41,7 +41,7 @@ def test_gateway_without_cluster_is_healthy_but_not_ready(refused_address):
         reply = gateway.post("variable/add", {"name": "a"})
         assert (reply.error, reply.headers["Retry-After"]) == ((503, "unavailable", "no"), "1")
         assert refused_address not in reply.body["message"]
-        assert refused_address in gateway.log
+        assert eventually(lambda: refused_address in gateway.log)
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ def test_gateway_with_a_bad_certificate_of_its_own_is_unavailable_until_renewed(
     own = company.issue_client("gateway", age_days=2, left_days=-1)
     with gateway_of(cluster, own) as gateway:
         assert gateway.post("variable/add", {"name": "visits"}).error == (503, "unavailable", "no")
-        assert "it has expired" in gateway.log
+        assert eventually(lambda: "it has expired" in gateway.log)  # another thread writes the log
         assert gateway.get("/readyz").status == 503
         assert gateway.post("variable/add", {"name": "visits"}, token="").status == 401
         company.issue_client("gateway")

@@ -336,7 +336,7 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
         wait_for_jobs()
 
         site.start("r3", is_old=True)
-        assert "install raftcoord 0.16.0 or newer" in site.wait_for_failure("r3")
+        assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
         site.start("r3")
         command(site, capsys, "status", "--wait-caught-up", "2m")
         assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
@@ -362,7 +362,7 @@ def test_old_clients_outlast_rollback_finalized_upgrade_and_semaphore_configure(
             wait_for_jobs()
 
         site.start("r3", is_old=True)
-        assert "install raftcoord 0.10.0 or newer" in site.wait_for_failure("r3")
+        assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
         site.start("r3")
         command(site, capsys, "status", "--wait-caught-up", "2m")
         assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)

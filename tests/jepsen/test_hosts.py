@@ -130,7 +130,7 @@ def test_make_jepsen_schedules_every_corruption_fault(monkeypatch: pytest.Monkey
     runs: list[Settings] = []
     monkeypatch.setattr(command_line, "run_matrix", lambda planned, *_: runs.extend(planned))
     command_line.main(["matrix", "--diagonal", "--time-limit", "50"])
-    assert len(runs) == 27
+    assert len(runs) == 28
     planned = {(one.family, one.name) for run in runs for one in plan_faults(run.seed, run.nemesis, 50)}
     assert {
         (name, fault) for name in ("damage", "folders", "wear") for fault in FAMILIES[name].faults
