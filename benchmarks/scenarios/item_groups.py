@@ -172,10 +172,15 @@ def _longest_step_ms(store: _Store) -> float:
     )
 
 
+def _load_ms(snapshot: list[bytes]) -> float:
+    gc.collect()  # frees the previous load, or each load would also pay for new memory
+    return _cpu_ms(partial(Machine(KINDS).restore, snapshot))
+
+
 def _large_store(group_count: int) -> Iterator[Figure]:
     grouped, ungrouped = (_filled(group_count, is_grouped=each) for each in (True, False))
     snapshots = [list(store.machine.begin_snapshot()) for store in (grouped, ungrouped)]
-    loads_ms = [[_cpu_ms(partial(Machine(KINDS).restore, data)) for data in snapshots] for _ in range(3)]
+    loads_ms = [list(map(_load_ms, snapshots)) for _ in range(3)]
     name = f"loading {group_count:,} groups; baseline: the same items ungrouped"
     yield _figure(name, "ms", *zip(*loads_ms, strict=True))
     rounds = [
