@@ -152,7 +152,8 @@ class Run:
             assert self.machine.next_deadline_ms() != 0
 
 
-@pytest.mark.parametrize("seed", range(len(WORKLOADS) * examples(50)))
+# With 2442, a put is cancelled after its queue was closed and created again.
+@pytest.mark.parametrize("seed", sorted({*range(len(WORKLOADS) * examples(50)), 2442}))
 def test_deferral_changes_no_order_and_gives_no_false_result(seed: int) -> None:
     Run(seed).play()
 

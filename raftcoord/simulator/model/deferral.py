@@ -92,7 +92,8 @@ class Deferral:
         if isinstance(operation, Commit) and is_negative:
             operation = operation.changes[payload[0] - len(operation.conditions)]
         if isinstance(operation, Cancel) and (target := model.wait_of(session, operation.target)):
-            operation, is_negative = target.operation, True
+            # A woken wait gets the result from when it was woken, even if its object exists again.
+            operation, is_negative = target.operation, target not in self.woken
         if not (is_negative or (code == Code.OK and isinstance(operation, _REMOVES_ITEMS))):
             return
         for wait in model.waits:
