@@ -48,7 +48,8 @@ from raftcoord.objects.queue.operations import (
 from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX, OptionMap
 from raftcoord.objects.queue.replica import state as queue_state
 from raftcoord.objects.store.operations import Commit, UseReserve
-from raftcoord.objects.variable.operations import Reserve
+from raftcoord.objects.variable.operations import Get as GetVariable
+from raftcoord.objects.variable.operations import Reserve, Watch
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.quota import QuotaState, SetFullness
@@ -190,7 +191,9 @@ class Comparison:
 
     def _reads_show_what_the_model_holds(self, asked: list[Template]) -> None:
         reads = [self.player.resolved(question) for question in asked]
-        for read in [ClientNames([999, *self.player.clients]), *reads]:
+        # The model learns a revision only from a result, and cannot decide a watch without it.
+        gets = [GetVariable(read.name, wait=False) for read in reads if type(read) is Watch]
+        for read in [ClientNames([999, *self.player.clients]), *gets, *reads]:
             self._compare(self.model.read(read), self.machine.query(read))
 
     def finish(self) -> None:
