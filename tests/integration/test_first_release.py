@@ -250,6 +250,14 @@ def wait_for_jobs() -> None:
     assert eventually(lambda: count.get() >= target, 60)
 
 
+def check_rollback_is_refused(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+    site.start("r3", is_old=True)
+    assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
+    site.start("r3")
+    command(site, capsys, "status", "--wait-caught-up", "2m")
+    assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
+
+
 def install_everywhere(site: Deployment, *, is_old: bool) -> None:
     """Restart each replica with a release, and let it commit jobs as the leader."""
     admin = Admin(site.address)
@@ -334,12 +342,7 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
         events.put_many([1, 2, 3], group="a")
         events.put(4, group="b")
         wait_for_jobs()
-
-        site.start("r3", is_old=True)
-        assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
-        site.start("r3")
-        command(site, capsys, "status", "--wait-caught-up", "2m")
-        assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
+        check_rollback_is_refused(site, capsys)
     with site.python("-c", TAKE_GROUPED, site.address, is_old=True) as old_client:
         assert old_client.communicate(timeout=60)[0] == b"4 4 2 0\n[1, 4]\n[2]\n[3]\n"
     for name in ("r1", "r2", "r3"):
@@ -360,12 +363,7 @@ def test_old_clients_outlast_rollback_finalized_upgrade_and_semaphore_configure(
         for limit in (5, 1, 3, 4):
             partner.configure(max_leases=limit)
             wait_for_jobs()
-
-        site.start("r3", is_old=True)
-        assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
-        site.start("r3")
-        command(site, capsys, "status", "--wait-caught-up", "2m")
-        assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
+        check_rollback_is_refused(site, capsys)
     with site.python("-c", TAKE_ALL_LEASES, site.address, is_old=True) as restarted:
         assert restarted.communicate(timeout=60)[0] == b"4\n"
     for name in ("r1", "r2", "r3"):
