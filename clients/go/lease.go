@@ -21,6 +21,7 @@ type Lease struct {
 
 	client       *Client
 	id           string
+	group        string // of a job; a new field in Item or Job would break unkeyed struct literals
 	releaseRoute string
 	ctx          context.Context
 	cancel       context.CancelFunc
@@ -170,6 +171,7 @@ type grant struct {
 	Lease        string
 	FencingToken int64 `json:"fencing_token"`
 	ValidMs      int64 `json:"valid_ms"`
+	Group        string
 	Item
 }
 
@@ -241,6 +243,7 @@ func (c *Client) hold(ctx context.Context, call grantCall, r *request, granted g
 		FencingToken: granted.FencingToken,
 		client:       c,
 		id:           granted.Lease,
+		group:        granted.Group,
 		releaseRoute: call.releaseRoute,
 		writes:       make(chan struct{}, leaseWritesMax),
 		deadline:     deadlineOf(r, granted),

@@ -23,7 +23,7 @@ func TestAGroupIsDeliveredInOrderUpToItsLimit(t *testing.T) {
 	failsWith(t, errorOf(queue.TryClaim(ctx)), ErrEmpty)
 	equal(t, []int{must(queue.Parked(ctx)), must(queue.Size(ctx))}, []int{2, 2})
 	equal(t, must(queue.Groups(ctx, 10)), []ItemGroup{{Name: "order-7", Parked: 2, Active: 1}})
-	equal(t, waitingItems(ctx, t, queue)[0].Group(), "order-7")
+	equal(t, waitingItems(ctx, t, queue)[0].Headers["raftcoord-group"], "order-7")
 
 	succeeds(t, queue.SetGroupLimit(ctx, 2))
 	second := must(queue.Claim(ctx))
@@ -44,7 +44,7 @@ func TestOnlyWithGroupMakesAGroup(t *testing.T) {
 	job := must(queue.Claim(ctx))
 	succeeds(t, queue.Put(ctx, 2, WithHeaders(job.Headers)))
 	next := must(queue.TryClaim(ctx))
-	equal(t, next.Group(), "")
+	equal(t, []any{next.Group(), next.Headers, (&Job{}).Group()}, []any{"", job.Headers, ""})
 	succeeds(t, job.Ack())
 	succeeds(t, next.Ack())
 }

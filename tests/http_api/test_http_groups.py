@@ -9,8 +9,6 @@ import pytest
 
 from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Queue
-from raftcoord.http_api.routes.queues import group_response
-from raftcoord.protocol.values import pack_value
 from tests.support.gateway_process import GatewayProcess
 from tests.support.waiting import eventually
 
@@ -107,20 +105,13 @@ def test_http_forwarded_header_makes_no_group(gateway, call, name):
     call("put", value=4, headers=headers, group="8")
     claims = [call("claim", **LONG) for _ in range(3)]
     assert [claim.get("group") for claim in claims] == [None, None, "8"]
-    assert claims[0]["headers"] == {"trace": "x"}
+    assert claims[0]["headers"] == headers
 
 
 @pytest.mark.parametrize("group", ["", None, 7, "x" * 256])
 def test_http_refuses_an_invalid_group(gateway, call, name, group):
     reply = gateway.post("queue/put", {"name": name, "value": 1, "group": group})
     assert (reply.error, call("size")) == ((400, "bad_request", "no"), {"size": 0})
-
-
-@pytest.mark.parametrize(
-    "headers", [pack_value(["raftcoord-group"]), pack_value({"raftcoord-group": 7}), b"\xc1raftcoord-group"]
-)
-def test_http_claim_omits_the_group_of_headers_that_no_client_writes(headers):
-    assert not group_response(headers)
 
 
 @pytest.fixture(scope="module")
@@ -143,8 +134,11 @@ def test_http_older_gateway_refuses_groups_and_delivers_them(cluster, old_enviro
         assert not call("status")["exists"]
         for value in (1, 2):
             call("put", value=value, group="7")
-        assert old.ok("queue/claim", {"name": name, **LONG})["headers"] == {"raftcoord-group": "7"}
+        headers = old.ok("queue/claim", {"name": name, **LONG})["headers"]
+        assert headers == {"raftcoord-group": "7"}
         assert old.post("queue/claim", {"name": name}).error[1] == "empty"
+        old.ok("queue/put", {"name": name, "value": 3, "headers": headers})
+        assert "group" not in call("claim", **LONG)
 
 
 def test_http_older_replica_refuses_groups_on_every_write_path(old_environment, monkeypatch, name):

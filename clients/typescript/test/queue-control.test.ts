@@ -77,7 +77,7 @@ test("only the option group makes a group", async () => {
   const job = await queue.claim();
   await queue.put(2, { headers: job.headers });
   const next = (await queue.tryClaim()) ?? assert.fail();
-  assert.equal(next.group, undefined);
+  assert.deepEqual([next.group, next.headers], [undefined, job.headers]);
   for (const each of [job, next]) await each.ack();
 });
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import http
 import pickle
 
 import pytest
 
 import raftcoord
 from raftcoord import BadRequest, ClaimRequired, UnsupportedVersion, aio
+from raftcoord.objects.queue.client.headers import group_in
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE, Release
@@ -73,6 +75,23 @@ async def test_forwarded_header_makes_no_group():
             await jobs.put(2, headers=claim.headers)
             await jobs.put(3, headers=claim.headers, group="b")
         assert await listed(jobs) == [(2, None, False), (3, "b", False)]
+        async with jobs.claim() as claim:
+            assert (claim.group, claim.headers) == (None, {"trace": "x", GROUP_HEADER: "a"})
+
+
+@pytest.mark.parametrize("count", [0, 14, 15, 300])
+@pytest.mark.parametrize("group", ["a", None])
+async def test_listed_item_keeps_its_headers_and_group_when_pickled(count, group):
+    headers = {GROUP_HEADER: "a"} | {str(number): http.HTTPMethod.GET for number in range(count)}
+    async with filled(0, version=9) as (_, jobs):
+        await jobs.put(1, group=group, headers=headers)
+        (item,) = [pickle.loads(pickle.dumps(item)) async for item in jobs.items()]  # noqa: S301
+        assert (item.group, item.headers) == (group, headers)
+
+
+@pytest.mark.parametrize("entry", [b"", b"\xa0\xa0", b"\xafraftcoord-group\x07", b"\xafraftcoord-group\xa0"])
+def test_headers_that_no_client_writes_have_no_group(entry):
+    assert group_in(b"\xdf\0\0\0\1" + entry) is None
 
 
 @pytest.mark.parametrize("api", [aio, raftcoord])
