@@ -6,13 +6,11 @@ import argparse
 from collections.abc import Sequence
 from importlib import metadata
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any, Final
 
 import uvloop
 
-from benchmarks.harness import report
-from benchmarks.harness.host import file_system
+from benchmarks import command_line
 from benchmarks.systems import postgresql
 from benchmarks.systems.postgresql import PostgresqlCluster
 
@@ -75,19 +73,12 @@ def skip_reason() -> str | None:
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: Sequence[str] | None) -> argparse.Namespace:
-    """Add the shared options, and parse. `alone` is also set if PostgreSQL must be skipped."""
+    """Add `--alone`, and parse. `alone` is also set if PostgreSQL must be skipped."""
     parser.add_argument("--alone", action="store_true", help="measure only raftcoord")
-    parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="for the servers' data")
-    parser.add_argument("--json", type=Path, help="result file")
-    parser.add_argument("--page", action="store_true", help="update the table in the manual")
-    options = parser.parse_args(arguments)
+    options = command_line.parse(parser, arguments)
     if not options.alone and (reason := skip_reason()):
         print(f"Skipping {SQL}, because {reason}")
         options.alone = True
-    if options.page and (options.alone or options.only != parser.get_default("only")):
-        parser.error(f"--page needs {SQL}, and cannot be combined with --only")
-    options.data_dir = options.data_dir.resolve()
-    options.data_dir.mkdir(parents=True, exist_ok=True)
-    if options.page and file_system(options.data_dir) == "tmpfs":
-        parser.error(f"{options.data_dir} is on tmpfs, where fsync is free. Choose a disk with --data-dir")
+    if options.page and options.alone:
+        parser.error(f"--page needs {SQL}")
     return options

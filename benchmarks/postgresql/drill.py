@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import math
 import os
@@ -25,8 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from benchmarks import page
-from benchmarks.harness import report
+from benchmarks import command_line, page
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series
 from benchmarks.postgresql import database, holder
@@ -182,10 +180,9 @@ def run_drill(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.postgresql.drill",
-        description="Inject faults under a lock and a job, beside a replicated PostgreSQL if installed.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    parser = command_line.make_parser(
+        "benchmarks.postgresql.drill",
+        "Inject faults under a lock and a job, beside a replicated PostgreSQL if installed.",
     )
     parser.add_argument("--only", nargs="+", choices=FAULTS, default=list(FAULTS), help="faults")
     parser.add_argument("--seconds", type=float, default=65, help="how long to watch after each fault")
@@ -205,9 +202,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         figures.append(Figure(name=FAULTS[fault], unit="s", section=SECTION, values=own, others=others))
         lines = (f"  {part:26}{page.kept_or_lost(after_s)}" for part, after_s in lost.items())
         print(FAULTS[fault], *lines, sep="\n", flush=True)
-    path = report.save_and_announce(figures, SECTION, options.data_dir, options.json, systems=versions)
-    if options.page:
-        page.write([path])
+    command_line.publish(figures, SECTION, options, systems=versions)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import uvloop
 
-from benchmarks import page
+from benchmarks import command_line
 from benchmarks.harness import report
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series
@@ -168,19 +168,12 @@ def _measure(contenders: dict[str, Contender], options: argparse.Namespace) -> I
 
 
 def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.postgresql.speed",
-        description="Benchmark jobs, locks and a counter, beside a replicated PostgreSQL if it is installed.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    parser = command_line.make_parser(
+        "benchmarks.postgresql.speed",
+        "Benchmark jobs, locks and a counter, beside a replicated PostgreSQL if it is installed.",
     )
-    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="workloads")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds per system")
-    parser.add_argument("--seconds", type=float, default=1.0, help="measurement window")
-    parser.add_argument("--jobs", type=int, default=60_000, help="the largest backlog")
-    options = database.parse_options(parser, arguments)
-    if min(options.rounds, options.seconds, options.jobs) <= 0:
-        parser.error("--rounds, --seconds and --jobs must be positive")
-    return options
+    command_line.add_workloads(parser, WORKLOADS, seconds=1.0, jobs=60_000)
+    return database.parse_options(parser, arguments)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -196,9 +189,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             insert = f"(priority, status, entrypoint, payload) SELECT 0, 'queued', '{NAME}',"
             contenders[PGQUEUER] = _postgresql(cluster, clients.pgqueuer_client, "pgqueuer", insert)
         figures = list(_measure(contenders, options))
-    path = report.save_and_announce(figures, SECTION, options.data_dir, options.json, systems=versions)
-    if options.page:
-        page.write([path])
+    command_line.publish(figures, SECTION, options, systems=versions)
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import uvloop
 
-from benchmarks import page
+from benchmarks import command_line
 from benchmarks.harness import report
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series
@@ -284,22 +284,13 @@ def _installed_others() -> Iterator[str]:
 
 
 def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.tasks.queues",
-        description="Benchmark a queue's producers and consumers, beside RabbitMQ and NATS if installed.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    parser = command_line.make_parser(
+        "benchmarks.tasks.queues",
+        "Benchmark a queue's producers and consumers, beside RabbitMQ and NATS if installed.",
     )
-    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="workloads")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds per system")
-    parser.add_argument("--seconds", type=float, default=1.5, help="measurement window")
-    parser.add_argument("--jobs", type=int, default=100_000, help="the backlog, and the most jobs per round")
+    command_line.add_workloads(parser, WORKLOADS, seconds=1.5, jobs=100_000)
     parser.add_argument("--alone", action="store_true", help="measure only raftcoord")
-    parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="for the servers' data")
-    parser.add_argument("--json", type=Path, help="result file")
-    parser.add_argument("--page", action="store_true", help="update the table in the manual")
-    options = parser.parse_args(arguments)
-    if min(options.rounds, options.seconds, options.jobs) <= 0:
-        parser.error("--rounds, --seconds and --jobs must be positive")
+    options = command_line.parse(parser, arguments)
     options.others = [] if options.alone else list(_installed_others())
     if options.page and options.others != ["RabbitMQ", "NATS"]:
         parser.error("--page needs RabbitMQ and NATS")
@@ -308,17 +299,14 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     options, figures = _arguments(arguments), []
-    options.data_dir.mkdir(parents=True, exist_ok=True)
-    with _brokers(options.data_dir.resolve(), options.others) as (brokers, versions):
+    with _brokers(options.data_dir, options.others) as (brokers, versions):
         selected = [WORKLOADS[name] for name in options.only]
         for processes in sorted({count for each in selected for count in each.processes}):
             workloads = [each for each in selected if processes in each.processes]
             for figure in _compare(brokers, workloads, processes, options):
                 figures.append(figure)
                 print(report.text([figure], "").strip(), flush=True)
-    path = report.save_and_announce(figures, SECTION, options.data_dir, options.json, systems=versions)
-    if options.page:
-        page.write([path])
+    command_line.publish(figures, SECTION, options, systems=versions)
 
 
 if __name__ == "__main__":

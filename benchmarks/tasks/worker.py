@@ -17,13 +17,12 @@ import sys
 import time
 from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
-from pathlib import Path
 from threading import Barrier
 from typing import Any, Final, NamedTuple
 
 import uvloop
 
-from benchmarks import page
+from benchmarks import command_line
 from benchmarks.harness import host, report
 from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
 from benchmarks.harness.figures import Figure, Series
@@ -177,29 +176,13 @@ def _compare(cluster: RaftcoordCluster, workload: Workload, options: argparse.Na
     )
 
 
-def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.tasks.worker",
-        description="Benchmark Queue.work beside plain claims loops.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
-    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="workloads")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds per form")
-    parser.add_argument("--seconds", type=float, default=1.5, help="measurement window")
-    parser.add_argument("--jobs", type=int, default=60_000, help="the backlog, and the most jobs per round")
-    parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="for the replicas' data")
-    parser.add_argument("--json", type=Path, help="result file")
-    parser.add_argument("--page", action="store_true", help="update the table in the manual")
-    options = parser.parse_args(arguments)
-    if min(options.rounds, options.seconds, options.jobs) <= 0:
-        parser.error("--rounds, --seconds and --jobs must be positive")
-    return options
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
-    options, figures = _arguments(arguments), []
-    options.data_dir.mkdir(parents=True, exist_ok=True)
-    with raftcoord_cluster(options.data_dir.resolve()) as cluster:
+    parser = command_line.make_parser(
+        "benchmarks.tasks.worker", "Benchmark Queue.work beside plain claims loops."
+    )
+    command_line.add_workloads(parser, WORKLOADS, seconds=1.5, jobs=60_000)
+    options, figures = command_line.parse(parser, arguments), []
+    with raftcoord_cluster(options.data_dir) as cluster:
         for name in options.only:
             figures.append(figure := _compare(cluster, WORKLOADS[name], options))
             print(report.text([figure], "").strip())
@@ -210,9 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     f"{turn.cluster_cpu_us:.0f} µs of replica CPU, {turn.log_entries:.3f} log entries",
                     flush=True,
                 )
-    path = report.save_and_announce(figures, SECTION, options.data_dir, options.json)
-    if options.page:
-        page.write([path])
+    command_line.publish(figures, SECTION, options)
 
 
 if __name__ == "__main__":
