@@ -39,6 +39,7 @@ def _item(item: SavedItem) -> _Record:
     record = _value("value", item.value) | _value("key", item.key) | _value("headers", item.headers)
     if item.extras is not None:
         record["group"] = item.extras.group_name.decode()
+        record.pop("headers_msgpack", None)  # they are strings, and differ only by the mark of a group
     if item.failure is not None:
         texts = {name: part for name, part in item.failure._asdict().items() if isinstance(part, bytes)}
         decoded = {name: part.decode(errors="replace") for name, part in texts.items()}

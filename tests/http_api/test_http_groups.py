@@ -122,9 +122,10 @@ def old_environment(tmp_path_factory):
 
 
 def writes_with_groups(name):
-    put = {"name": name, "value": 1, "group": "7"}
+    plain = {"name": name, "value": 1}
+    put = {**plain, "group": "7"}
     configure = {"name": name, "group_limit": 2, "time_limit_ms": HOUR_MS}
-    return [("queue/put", put), ("transaction", {"put": [put]}), ("queue/configure", configure)]
+    return [("queue/put", put), ("transaction", {"put": [plain, put]}), ("queue/configure", configure)]
 
 
 def test_http_older_gateway_refuses_groups_and_delivers_them(cluster, old_environment, call, name):

@@ -88,6 +88,7 @@ def test_http_paused_queue_accepts_puts_and_delivers_after_resume(gateway, call,
     assert [call("pause")["changed"] for _ in range(2)] == [True, False]
     call("put", value=1)
     assert gateway.post("queue/claim", {"name": name}).error[1] == "empty"
+    assert (call("status")["paused"], call("status")["idle_consumers"]) == (True, 0)
     waiting = gateway.send("queue/claim", {"name": name, "wait_ms": 50_000})
     assert eventually(lambda: call("status")["idle_consumers"] == 1)
     assert call("status")["paused"]

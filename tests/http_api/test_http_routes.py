@@ -150,6 +150,7 @@ def test_http_put_honors_priority_delay_headers_and_deduplication(gateway, clien
     assert gateway.ok("queue/put", item) == {"enqueued": True}
     gateway.ok("queue/put", {"name": name, "value": "urgent", "priority": 9, "headers": {"trace": "7"}})
     gateway.ok("queue/put", {"name": name, "value": "later", "delay_ms": 600_000})
+    assert 0 < next(Queue(name, client=client).items(delayed=True)).due_in_s <= 600
     assert gateway.ok("queue/size", {"name": name}) == {"size": 3}
     claim = gateway.ok("queue/claim", {"name": name})
     assert (claim["value"], claim["headers"], claim["deliveries"]) == ("urgent", {"trace": "7"}, 1)

@@ -98,6 +98,7 @@ def test_export_names_the_group_of_every_grouped_item(cli: Run, client: Client, 
     jobs.put("plain")
     assert cli("backup", tmp_path / "backup").code == 0
     records = map(json.loads, cli("copy-from", tmp_path / "backup", "--jsonl").out.splitlines())
-    items = (each for each in records if each["kind"] == "item" and each["name"].startswith("export/"))
+    items = [each for each in records if each["kind"] == "item" and each["name"].startswith("export/")]
+    assert not any("headers_msgpack" in each for each in items)
     groups = {each["value"]: each.get("group") for each in items}
     assert groups == {"dead": "a", "ready": "a", "parked": "a", "delayed": "b", "plain": None}
