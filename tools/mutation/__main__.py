@@ -78,11 +78,11 @@ def select(project: Project, functions: Sequence[Function], options: argparse.Na
         for file, reason in left_out(project, functions, changed).items():
             print(f"changed but not mutated: {file} ({reason})")
         functions = [function for function in functions if has_changed(function, changed)]
-    places = tuple(place.removeprefix("./") for place in options.module or [""])
+    places = [place.removeprefix("./") for place in options.module or project.places]
     return [
         function
         for function in functions
-        if function.file.startswith(places) and (options.function or "") in function.name
+        if is_under(function.file, places) and (options.function or "") in function.name
     ]
 
 
