@@ -100,5 +100,6 @@ def test_export_names_the_group_of_every_grouped_item(cli: Run, client: Client, 
     records = map(json.loads, cli("copy-from", tmp_path / "backup", "--jsonl").out.splitlines())
     items = [each for each in records if each["kind"] == "item" and each["name"].startswith("export/")]
     assert not any("headers_msgpack" in each for each in items)
+    assert [each["value"] for each in items if "due_at_ms" in each] == ["delayed"]
     groups = {each["value"]: each.get("group") for each in items}
     assert groups == {"dead": "a", "ready": "a", "parked": "a", "delayed": "b", "plain": None}

@@ -20,7 +20,7 @@ from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-RETRY_HINT: Final = "then run `raftcoord upgrade` again"
+RETRY_HINT: Final = "then try again"  # not a command: the caller may have passed --check
 logger = logging.getLogger(__name__)
 
 

@@ -208,6 +208,16 @@ async def test_json_has_the_groups_and_does_not_call_their_queue_stopped(operato
     assert "has a blocked group" in await operator.run("queue", "items", "orders")
 
 
+async def test_take_back_and_web_ui_say_what_holds_a_group(operator: Operator) -> None:
+    orders = await operator.queue(group_limit=2)
+    await orders.put_many(range(3), group="order-7")
+    claim = await orders.claim()
+    assert "keeps its place in its group" in await operator.run(
+        "queue", "take-back", "orders", str(claim.fence)
+    )
+    assert [row["status"]["group_limit"] for row in await operator.web_rows()] == [2]
+
+
 async def test_diagnosis_does_not_page_through_parked_items(operator: Operator) -> None:
     orders, viewer = await operator.queue(), await operator.stage.viewer()
     await orders.put_many(range(500), group="large")

@@ -158,7 +158,7 @@ async def test_cluster_before_version_9_refuses_groups(tmp_path):
             lambda: plain.configure(group_limit=2),
             lambda: jobs.claim(0),
         ):
-            with pytest.raises(UnsupportedVersion, match="raftcoord upgrade"):
+            with pytest.raises(UnsupportedVersion, match=r"`group_limit` need .* 9.*raftcoord upgrade"):
                 await call()
         assert (await plain.qsize(), await plain.groups()) == (0, [])
 
