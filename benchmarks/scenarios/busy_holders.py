@@ -102,7 +102,9 @@ def _measure_row(row: _Row, holders: list[_Holder], pause_s: float) -> tuple[flo
 def _rows(stack: contextlib.ExitStack, folder: Path, say: Callable[[str], None]) -> dict[str, _Row]:
     steady, failing = (stack.enter_context(raftcoord_cluster(folder)) for _ in range(2))
     dask = stack.enter_context(
-        import_module("distributed").LocalCluster(n_workers=0, scheduler_port=0, dashboard_address=None)
+        import_module("distributed").LocalCluster(
+            n_workers=0, scheduler_port=0, dashboard_address="127.0.0.1:0"
+        )
     )
     kept = {"session_ttl": SHORT_TTL_S, "pause_max": "10m"}
     rows = {

@@ -44,7 +44,8 @@ def task(number):
     increment(distributed.Lock("counter"), announce)
 
 holders.touch()
-with distributed.Client(n_workers=2, threads_per_worker=1, dashboard_address=None, scheduler_port=0) as dask:
+options = {"dashboard_address": "127.0.0.1:0", "scheduler_port": 0}
+with distributed.Client(n_workers=2, threads_per_worker=1, **options) as dask:
     address = os.environ["RAFTCOORD_ADDRESS"]
     dask.register_plugin(raftcoord.dask.RaftcoordPlugin(address, session_ttl=ttl_s, redirect=True))
     futures = dask.map(task, range(int(sys.argv[4])))

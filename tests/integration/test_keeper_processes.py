@@ -317,12 +317,12 @@ def test_dask_worker_inherits_the_argument_despite_the_plugins_ttl(start):
         def work():
             return raftcoord.Lock(NAME).client._pause_max_s
         if __name__ == "__main__":
-            options = {"n_workers": 1, "dashboard_address": None, "scheduler_port": 0}
+            options = {"n_workers": 1, "dashboard_address": "127.0.0.1:0", "scheduler_port": 0}
             with raftcoord.Client(pause_max=90) as client, distributed.Client(**options) as dask:
                 dask.register_plugin(raftcoord.dask.RaftcoordPlugin(client.addresses, session_ttl=20))
                 print(dask.submit(work).result())
     """
-    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""}, stderr=subprocess.DEVNULL)
+    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""})
     assert app.stdout.readline() == "90.0\n"
 
 
