@@ -11,7 +11,7 @@ import pytest
 
 import raftcoord
 from raftcoord import BadRequest, ClaimRequired, UnsupportedVersion, aio
-from raftcoord.objects.queue.client.headers import group_in
+from raftcoord.objects.queue.client.headers import group_in, pack_headers
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE, Release
@@ -92,6 +92,11 @@ async def test_listed_item_keeps_its_headers_and_group_when_pickled(count, group
 @pytest.mark.parametrize("entry", [b"", b"\xa0\xa0", b"\xafraftcoord-group\x07", b"\xafraftcoord-group\xa0"])
 def test_headers_that_no_client_writes_have_no_group(entry):
     assert group_in(b"\xdf\0\0\0\1" + entry) is None
+
+
+def test_stored_form_of_a_group_never_changes():
+    stored = b"\xdf\0\0\0\1\xafraftcoord-group\xa17"
+    assert (pack_headers(None, 7), group_in(stored)) == (stored, "7")
 
 
 @pytest.mark.parametrize("api", [aio, raftcoord])
