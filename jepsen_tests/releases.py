@@ -33,6 +33,7 @@ PUBLISHED: Final = {  # oldest first
     "0.13.0": "9dc462461ac97429e24d185101d6468fcfc613c7",
     "0.14.0": "e5ff8b98cee888579375872455b9ddb6c6bd6287",
     "0.15.0": "6756d16d3c6115be7a78043813ff0d76f7df553e",
+    "0.16.0": "97433d966ce264fc6862de0fa6b13bfddb237f34",
 }
 # The releases to upgrade from. This tree's own version is published too, until the version is raised.
 EARLIER: Final = tuple(release for release in PUBLISHED if release != __version__)
