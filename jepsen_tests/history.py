@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord.simulator.records import Outcome, Record
 from raftcoord.testing.linearizability import UNKNOWN, Operation
+from simulator.records import Outcome, Record
 
 HISTORY: Final = "history.jsonl"
 NEMESIS: Final = "nemesis"

@@ -46,7 +46,7 @@ from raftcoord.server.config.settings import Limits, ServerConfig, validate_conf
 from raftcoord.server.ops.prometheus import _ENGINE_COUNTERS as ENGINE_COUNTERS
 from raftcoord.server.ops.prometheus import ReplicaCollector
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.simulator.checks.invariants import INVARIANTS
+from simulator.checks.invariants import INVARIANTS
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"

@@ -24,7 +24,7 @@ from jepsen_tests.settings import CLOCK_DRIFT_MAX
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import LockLost
-from raftcoord.simulator.kinds import lock as checks
+from simulator.kinds import lock as checks
 
 _LOCKS: Final = 8  # a pause can block two of them, because a client has two workers
 _WAITING_SHARE: Final = 0.03  # workers that wait for a busy holder cannot notice another lock's loss

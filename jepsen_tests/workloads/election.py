@@ -9,7 +9,7 @@ from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.holding import WAIT_S, check_releases, check_shares, hold, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
-from raftcoord.simulator.checks.mutual_exclusion import Grant, Share
+from simulator.checks.mutual_exclusion import Grant, Share
 
 _WIN: Final = "acquire_lead"
 _RESIGN: Final = "release_lead"

@@ -20,8 +20,8 @@ from jepsen_tests.clients.worker import Outcome, Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Finding, Problem, run_check
 from raftcoord.protocol.errors import OutcomeUnknown
-from raftcoord.simulator.checks.mutual_exclusion import Grant, check_holds
-from raftcoord.simulator.records import Record
+from simulator.checks.mutual_exclusion import Grant, check_holds
+from simulator.records import Record
 
 WAIT_S: Final = 2.0
 _NOT_HELD: Final = ("NotHolder", "NotAcquired")

@@ -20,7 +20,7 @@ from jepsen_tests.history import Call
 from jepsen_tests.settings import CLOCK_DRIFT_MAX, SESSION_TTLS_S
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, records_of, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
-from raftcoord.simulator.kinds import lock as checks
+from simulator.kinds import lock as checks
 
 _WIDTH: Final = 20
 _GRANTS: Final = {"acquire": checks.KIND.grants["acquire"]}

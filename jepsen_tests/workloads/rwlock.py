@@ -9,7 +9,7 @@ from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, release
 from jepsen_tests.workloads.workload import Finding
-from raftcoord.simulator.kinds import lock as checks
+from simulator.kinds import lock as checks
 
 _PARTS: Final = ("a", "b", "c", "d")
 _GRANTS: Final = {f: checks.KIND.grants[f] for f in ("acquire_read", "acquire_write", "acquire_many")}

@@ -9,7 +9,7 @@ from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, release
 from jepsen_tests.workloads.workload import Finding, Problem
-from raftcoord.simulator.checks.mutual_exclusion import Grant, Share
+from simulator.checks.mutual_exclusion import Grant, Share
 
 LEASES: Final = 2
 

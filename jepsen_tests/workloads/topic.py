@@ -8,7 +8,7 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import THREADS_MAX, Call
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
-from raftcoord.simulator.kinds import topic as checks
+from simulator.kinds import topic as checks
 
 WAIT_S: Final = 0.5
 FINAL_READ: Final = "read_all_finally"

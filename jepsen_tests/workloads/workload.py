@@ -9,9 +9,9 @@ from typing import Any, Protocol, TypeAlias
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
-from raftcoord.simulator.records import History
 from raftcoord.testing.linearizability import Model, Operation, Verdict, check
 from raftcoord.testing.world.violation import Violation
+from simulator.records import History
 
 STEPS_MAX = 1_000_000
 

@@ -1,7 +1,7 @@
 """Sequential models of variables, locks, events and latches for the `linearizability` checker.
 
-The queue model is in `queue_model`. The models follow the objects' documented behaviour. They must not use
-the state machine's code, or they would share its bugs.
+The models follow the objects' documented behaviour. They must not use the state machine's code, or they would
+share its bugs.
 
 Inputs are dataclasses named after the calls. Values must be equal to themselves and, except in a `Register`,
 hashable; as usual in Python, 1, 1.0 and True are equal. Leave a call out of the history if its error

@@ -24,7 +24,7 @@ import pytest
 from raftcoord import Client, Lock, Queue, RaftcoordError, Variable, aio
 from raftcoord.client.session.holder_lookups import HolderLookups
 from raftcoord.client.session.stall_monitor import StallMonitor
-from raftcoord.simulator.faults.tokens import token_of
+from simulator.faults.tokens import token_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.raftcoord_seeds(2)]
 LONG_S = 50

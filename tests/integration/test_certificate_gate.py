@@ -83,7 +83,7 @@ def test_every_connection_and_gateway_route_is_refused_without_a_certificate(clu
     listeners = {
         file.relative_to(PACKAGE).as_posix()
         for file in PACKAGE.rglob("*.py")
-        if "network.listen(" in file.read_text("utf-8") and not {"testing", "simulator"} & {*file.parts[-4:]}
+        if "network.listen(" in file.read_text("utf-8") and "testing" not in file.parts[-4:]
     }
     assert listeners == {
         "server/replica.py",

@@ -19,7 +19,7 @@ def missing_from(code: Path, texts: list[str]) -> list[str]:
     """Return the texts that are in no string literal of the replica, not counting docstrings."""
     literals = []
     for path in (code / "raftcoord").rglob("*.py"):
-        if path.relative_to(code).parts[1] not in ("testing", "simulator", "cli", "objects", "client"):
+        if path.relative_to(code).parts[1] not in ("testing", "cli", "objects", "client"):
             nodes = list(ast.walk(ast.parse(path.read_bytes())))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
             literals += [

@@ -33,7 +33,7 @@ from raftcoord.testing.models import (
     Set,
     TryAcquire,
 )
-from raftcoord.testing.queue_model import (
+from simulator.checks.queue_model import (
     Drain,
     GiveBack,
     Put,

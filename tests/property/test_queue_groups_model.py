@@ -31,12 +31,12 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel, Confirm, ExpireSessions, OpenSession, Return
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.protocol.versions import THIS_RELEASE
-from raftcoord.simulator.checks.oracle import Oracle
-from raftcoord.simulator.kinds.queue_model import Queues
-from raftcoord.simulator.model.store import matches_read
-from raftcoord.simulator.scenarios.knobs import tuned
 from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.world.violation import Violation
+from simulator.checks.oracle import Oracle
+from simulator.kinds.queue_model import Queues
+from simulator.model.store import matches_read
+from simulator.scenarios.knobs import tuned
 from tests.simulation.broken import VARIANTS
 from tests.support.hypothesis_profiles import examples
 from tests.support.machine_harness import by_leader, entry, restored, snapshot

@@ -24,7 +24,7 @@ from raftcoord.http_api.routes import ROUTES
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
-from raftcoord.simulator import kinds as simulated
+from simulator import kinds as simulated
 from tests.compatibility import frozen_schema, stored_logs
 
 pytestmark = pytest.mark.text
@@ -92,7 +92,7 @@ def test_command_tree_has_every_command() -> None:
 
 
 def test_simulator_registers_every_kind_and_call() -> None:
-    modules = modules_in("raftcoord/simulator/kinds")
+    modules = modules_in("simulator/kinds")
     kinds = [module.KIND for module in modules if hasattr(module, "KIND")]
     assert sorted(map(id, kinds)) == sorted(map(id, simulated.KINDS))
     calls = [call for module in modules for call in getattr(module, "CALLS", ())]

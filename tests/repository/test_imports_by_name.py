@@ -11,7 +11,7 @@ import pytest
 PACKAGE = Path(__file__).resolve().parents[2] / "raftcoord"
 LOADERS = ("resolve_name", "import_module")
 # The command line and the test tools, which are not part of a bundled application.
-NOT_BUNDLED = ("cli", "simulator", "testing")
+NOT_BUNDLED = ("cli", "testing")
 # The modules that pass a variable to a loader, each with the reason why a bundler still finds its subjects.
 COMPUTED = {
     "__init__.py": "It imports the module of each public name under `TYPE_CHECKING`.",

@@ -8,14 +8,14 @@ import pytest
 
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.values import pack_name, pack_value
-from raftcoord.simulator.checks.history import check_histories
-from raftcoord.simulator.kinds import MODELS
-from raftcoord.simulator.kinds.queue_model import Queues
-from raftcoord.simulator.kinds.queue_records import Item, Queue
-from raftcoord.simulator.kinds.topic import Topic, Topics
-from raftcoord.simulator.model.store import Model
-from raftcoord.simulator.records import Outcome, Record
 from raftcoord.testing.world.violation import Violation
+from simulator.checks.history import check_histories
+from simulator.kinds import MODELS
+from simulator.kinds.queue_model import Queues
+from simulator.kinds.queue_records import Item, Queue
+from simulator.kinds.topic import Topic, Topics
+from simulator.model.store import Model
+from simulator.records import Outcome, Record
 
 OPEN = float("inf")
 

@@ -18,9 +18,9 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.simulator.scenarios.generate import PROFILES
-from raftcoord.simulator.scenarios.scenario import Scenario
-from raftcoord.simulator.simulation import Result, simulate
+from simulator.scenarios.generate import PROFILES
+from simulator.scenarios.scenario import Scenario
+from simulator.simulation import Result, simulate
 from tests.simulation.broken.registry import MISFIT_ERRORS, Variant, misfits
 
 DIRECTORY: Final = Path(__file__).with_name("variant_scenarios")

@@ -14,7 +14,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import pack_value
-from raftcoord.simulator.checks.oracle import Oracle
+from simulator.checks.oracle import Oracle
 
 Falsify = Callable[[Applied], object]
 Answer = tuple[int, Any]

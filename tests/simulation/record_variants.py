@@ -17,12 +17,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raftcoord.simulator.checks.invariants import INVARIANTS
-from raftcoord.simulator.records import Record
-from raftcoord.simulator.scenarios.generate import _NEEDS_PEERS, PROFILES
-from raftcoord.simulator.scenarios.scenario import Scenario, Step
-from raftcoord.simulator.simulation import simulate
-from raftcoord.simulator.trace import Trace
+from simulator.checks.invariants import INVARIANTS
+from simulator.records import Record
+from simulator.scenarios.generate import _NEEDS_PEERS, PROFILES
+from simulator.scenarios.scenario import Scenario, Step
+from simulator.simulation import simulate
+from simulator.trace import Trace
 from tests.simulation.broken import VARIANTS, Variant
 from tests.simulation.catches import Catch, candidates, load, search, store, violating_run
 
@@ -36,7 +36,7 @@ Edit = Callable[[Scenario], Scenario]
 def shrink(variant: Variant, catch: Catch, cpu_s: float) -> Catch:
     """Return the smallest catch with the same invariant that `cpu_s` seconds of search find.
 
-    `raftcoord-sim --shrink` accepts any violation and keeps the duration, so it does not serve here.
+    `python -m simulator --shrink` accepts any violation and keeps the duration, so it does not serve here.
     """
     found = [catch.scenario]
     tried = {msgspec.json.encode(catch.scenario)}

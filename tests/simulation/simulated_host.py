@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from raftcoord.simulator.faults.bit_rot import JOURNAL, SNAPSHOTS
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
+from simulator.faults.bit_rot import JOURNAL, SNAPSHOTS
 from tests.simulation.process_helpers import finish, new_process, pass_time
 
 SEGMENT_BYTES = 8192

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
-from raftcoord.simulator.simulation import _without_gc_and_logging
+from simulator.checked_world import CheckedWorld
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from simulator.simulation import _without_gc_and_logging
 
 _T = TypeVar("_T")
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from raftcoord.machine import Machine
-from raftcoord.simulator import batch
-from raftcoord.simulator.batch import load_patch, run_batch
-from raftcoord.simulator.simulation import Result
 from raftcoord.testing.world.violation import Violation
+from simulator import batch
+from simulator.batch import load_patch, run_batch
+from simulator.simulation import Result
 
 pytestmark = pytest.mark.slow
 

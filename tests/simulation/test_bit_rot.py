@@ -6,16 +6,16 @@ import random
 
 import pytest
 
-from raftcoord.simulator.faults.bit_rot import (
+from raftcoord.storage.journal.journal import JournalDamaged
+from raftcoord.storage.snapshot.store import SnapshotDamaged
+from simulator.faults.bit_rot import (
     JOURNAL,
     SNAPSHOTS,
     BitFlip,
     find_bit_flip,
     stored_batches,
 )
-from raftcoord.simulator.faults.damage import SHAPES, choose_damage, hides_recent_writes
-from raftcoord.storage.journal.journal import JournalDamaged
-from raftcoord.storage.snapshot.store import SnapshotDamaged
+from simulator.faults.damage import SHAPES, choose_damage, hides_recent_writes
 from tests.simulation.simulated_host import Host, fill
 
 pytestmark = pytest.mark.slow

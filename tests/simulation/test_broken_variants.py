@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from raftcoord.client.core import Core
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.simulator.scenarios.generate import PROFILES
-from raftcoord.simulator.simulation import simulate
+from simulator.scenarios.generate import PROFILES
+from simulator.simulation import simulate
 from tests.simulation import catches, record_variants
 from tests.simulation.broken import VARIANTS, Variant, patched
 from tests.simulation.catches import Catch, StalePatchError, candidates, load, search

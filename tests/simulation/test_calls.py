@@ -13,12 +13,12 @@ from raftcoord.machine import Machine
 from raftcoord.objects.semaphore.operations import Status
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.client_objects import BelievedGrant, ClientObjects
-from raftcoord.simulator.clients import ClientHost
-from raftcoord.simulator.records import Outcome
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
-from raftcoord.simulator.simulation import simulate
+from simulator.checked_world import CheckedWorld
+from simulator.client_objects import BelievedGrant, ClientObjects
+from simulator.clients import ClientHost
+from simulator.records import Outcome
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
+from simulator.simulation import simulate
 from tests.simulation.broken import VARIANTS
 from tests.simulation.small_scenarios import OTHER_CALLS, after_run, calling, steps
 

@@ -8,12 +8,12 @@ import threading
 import pytest
 
 from raftcoord.admin.observer import LEADER_RECHECK_S
-from raftcoord.simulator.records import Record
-from raftcoord.simulator.scenarios.directed import DIRECTED
-from raftcoord.simulator.scenarios.directed_clients import QUICK
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
-from raftcoord.simulator.simulation import simulate
 from raftcoord.sync import loop_thread
+from simulator.records import Record
+from simulator.scenarios.directed import DIRECTED
+from simulator.scenarios.directed_clients import QUICK
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
+from simulator.simulation import simulate
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,10 @@ from itertools import count
 
 import pytest
 
-from raftcoord.simulator.scenarios import rare_cases
-from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.raft_checks import coverage_marks
 from raftcoord.testing.world.scheduler import seeded_rng
+from simulator.scenarios import rare_cases
+from simulator.simulation import simulate
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcoord.simulator.faults.bit_rot import Corruption, flip_bit
-from raftcoord.simulator.faults.corruption import _undo
-from raftcoord.simulator.faults.damage import _overwrite
 from raftcoord.testing.world.faulty_disk import PAGE_BYTES, FaultyDisk
+from simulator.faults.bit_rot import Corruption, flip_bit
+from simulator.faults.corruption import _undo
+from simulator.faults.damage import _overwrite
 
 PATH = "/data/file"
 ONES = b"\xff" * PAGE_BYTES

@@ -9,15 +9,15 @@ import sys
 import pytest
 
 from raftcoord.objects.queue.client.last_failure import reason_of
-from raftcoord.simulator.os_patches import with_os_patches
+from simulator.os_patches import with_os_patches
 
 pytestmark = pytest.mark.slow
 
 SEEDS = (87, 107)  # two of the fastest
 RECOVERY_SEED = 1
 PROGRAM = f"""
-from raftcoord.simulator.scenarios.generate import generate_recovery
-from raftcoord.simulator.simulation import simulate
+from simulator.scenarios.generate import generate_recovery
+from simulator.simulation import simulate
 
 print(hash("salted"))
 for scenario in (*{SEEDS}, generate_recovery({RECOVERY_SEED})):

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from raftcoord import aio
 from raftcoord.protocol.errors import ClaimRequired
-from raftcoord.simulator.checks.groups import GroupedItems, check_groups
-from raftcoord.simulator.records import Outcome, Record, succeeded
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario
-from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
+from simulator.checks.groups import GroupedItems, check_groups
+from simulator.records import Outcome, Record, succeeded
+from simulator.scenarios.scenario import ClientPlan, Scenario
+from simulator.simulation import simulate
 from tests.simulation.call_history_builder import History
 from tests.simulation.small_scenarios import after_run, calling, fault, steps
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftcoord.simulator.checks.state_machine import StateChecks
-from raftcoord.simulator.simulation import simulate
+from simulator.checks.state_machine import StateChecks
+from simulator.simulation import simulate
 from tests.simulation.broken import VARIANTS
 from tests.simulation.small_scenarios import calling
 

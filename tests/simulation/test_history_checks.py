@@ -8,9 +8,9 @@ import pytest
 
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
-from raftcoord.simulator.kinds.limit import check_rates
-from raftcoord.simulator.records import Outcome
 from raftcoord.testing.world.violation import Violation
+from simulator.kinds.limit import check_rates
+from simulator.records import Outcome
 from tests.simulation.call_history_builder import History
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 import raftcoord
-from raftcoord.simulator.checks.invariants import INVARIANTS
+from simulator.checks.invariants import INVARIANTS
 
 pytestmark = pytest.mark.slow
 
 PACKAGE = Path(raftcoord.__file__).parent
-SOURCES = PACKAGE / "simulator", PACKAGE / "testing" / "world", PACKAGE / "testing" / "raft_checks"
+SOURCES = PACKAGE.parent / "simulator", PACKAGE / "testing" / "world", PACKAGE / "testing" / "raft_checks"
 
 FAILURES = ("Violation", "caller.fail", "self.fail")
 

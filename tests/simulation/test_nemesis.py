@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.scenarios.scenario import Fault
+from simulator.checked_world import CheckedWorld
+from simulator.scenarios.scenario import Fault
 from tests.simulation.small_scenarios import fault, open_world, scenario
 
 pytestmark = pytest.mark.slow

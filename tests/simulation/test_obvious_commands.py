@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
-from raftcoord.simulator.simulation import simulate
+from simulator.scenarios.scenario import ClientPlan, Step
+from simulator.simulation import simulate
 from tests.simulation.broken import VARIANTS
 from tests.simulation.small_scenarios import calling
 

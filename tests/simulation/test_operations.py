@@ -1,6 +1,6 @@
 """Simulated clients send every operation that a real client can send.
 
-If this test fails, add the missing call to `raftcoord/simulator/kinds/`.
+If this test fails, add the missing call to `simulator/kinds/`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from raftcoord.objects.topic.operations import Append
 from raftcoord.objects.variable.operations import Swap
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
-from raftcoord.simulator.checks.oracle import Oracle
-from raftcoord.simulator.kind import Call, Theme
-from raftcoord.simulator.kinds import THEMES
-from raftcoord.simulator.scenarios.generate import PROFILES
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
-from raftcoord.simulator.simulation import simulate
+from simulator.checks.oracle import Oracle
+from simulator.kind import Call, Theme
+from simulator.kinds import THEMES
+from simulator.scenarios.generate import PROFILES
+from simulator.scenarios.scenario import ClientPlan, Step
+from simulator.simulation import simulate
 from tests.simulation.small_scenarios import calling
 
 pytestmark = pytest.mark.slow

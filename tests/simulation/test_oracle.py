@@ -21,9 +21,9 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel
-from raftcoord.simulator.checks.oracle import Oracle
-from raftcoord.simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from raftcoord.testing.world.violation import Violation
+from simulator.checks.oracle import Oracle
+from simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from tests.simulation.fake_raft_cluster import rejects
 from tests.simulation.log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
 
@@ -62,7 +62,7 @@ class TestResults:
 def test_oracle_rejects_state_exceeding_limits(
     constant: str, operations: list[Operation[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"raftcoord.simulator.model.limits.{constant}", 1)
+    monkeypatch.setattr(f"simulator.model.limits.{constant}", 1)
     log = Log(1)
     log.do(0, operations[0])
     rejects("bounds", log.do, 0, operations[1])

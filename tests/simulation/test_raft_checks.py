@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raftcoord.peers import messages as m
-from raftcoord.simulator.checks.disk import check_no_torn_tail
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from simulator.checks.disk import check_no_torn_tail
 from tests.simulation.fake_raft_cluster import Cluster, View, rejects
 
 

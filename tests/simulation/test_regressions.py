@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.simulator.scenarios.scenario import decode
-from raftcoord.simulator.simulation import simulate
+from simulator.scenarios.scenario import decode
+from simulator.simulation import simulate
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ SCENARIOS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_regression_scenario_has_no_violation(path: Path) -> None:
     result = simulate(decode(path.read_bytes()))
-    assert result.violation is None, f"raftcoord-sim --scenario {path} --trace: {result.violation}"
+    assert result.violation is None, f"python -m simulator --scenario {path} --trace: {result.violation}"
 
 
 def test_regression_scenario_directory_is_not_empty() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftcoord
+import simulator
 
 pytestmark = pytest.mark.slow
 
@@ -20,10 +21,10 @@ SEED = 87  # one of the fastest
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Return a repository whose only commit is the current code."""
-    package = Path(raftcoord.__file__).parent
-    shutil.copytree(package, tmp_path / "raftcoord")  # including the bytecode caches
+    for package in raftcoord, simulator:  # including the bytecode caches
+        shutil.copytree(Path(package.__file__).parent, tmp_path / package.__name__)
     author = ("-c", "user.name=a test", "-c", "user.email=test@localhost")
-    for command in (("init", "-q"), ("add", "raftcoord/**.py"), (*author, "commit", "-qm", "The code")):
+    for command in (("init", "-q"), ("add", "*.py"), (*author, "commit", "-qm", "The code")):
         subprocess.run(("git", "-C", str(tmp_path), *command), check=True)
     return tmp_path
 
@@ -32,7 +33,7 @@ def _compare(checkout: Path, revision: str = "HEAD") -> tuple[int, str]:
     command = [
         sys.executable,
         "-m",
-        "raftcoord.simulator",
+        "simulator",
         "--seeds",
         "1",
         "--first-seed",

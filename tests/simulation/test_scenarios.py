@@ -9,17 +9,18 @@ import msgspec
 import pytest
 
 from raftcoord.peers import messages as m
-from raftcoord.simulator.checked_host import config_of, replica_names
-from raftcoord.simulator.faults.mixed_versions import RELEASE_FAULTS
-from raftcoord.simulator.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
-from raftcoord.simulator.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
-from raftcoord.simulator.kinds.variable import COUNTERS
-from raftcoord.simulator.scenarios import generate as tables
-from raftcoord.simulator.scenarios import rare_cases
-from raftcoord.simulator.scenarios.directed import DIRECTED, directed
-from raftcoord.simulator.scenarios.directed_clients import with_one_theme
-from raftcoord.simulator.scenarios.generate import generate, generate_mixed
-from raftcoord.simulator.scenarios.scenario import (
+from raftcoord.testing.world.disk import FAILPOINTS
+from simulator.checked_host import config_of, replica_names
+from simulator.faults.mixed_versions import RELEASE_FAULTS
+from simulator.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
+from simulator.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
+from simulator.kinds.variable import COUNTERS
+from simulator.scenarios import generate as tables
+from simulator.scenarios import rare_cases
+from simulator.scenarios.directed import DIRECTED, directed
+from simulator.scenarios.directed_clients import with_one_theme
+from simulator.scenarios.generate import generate, generate_mixed
+from simulator.scenarios.scenario import (
     ClientPlan,
     Fault,
     Scenario,
@@ -27,8 +28,7 @@ from raftcoord.simulator.scenarios.scenario import (
     decode,
     encode,
 )
-from raftcoord.simulator.simulation import validate_scenario
-from raftcoord.testing.world.disk import FAILPOINTS
+from simulator.simulation import validate_scenario
 from tests.simulation.small_scenarios import fault, scenario
 
 pytestmark = pytest.mark.slow

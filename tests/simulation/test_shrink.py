@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from raftcoord.objects.variable.state import Variables
-from raftcoord.simulator import shrink
-from raftcoord.simulator.scenarios.generate import generate
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario
-from raftcoord.simulator.shrink import Shrinker
-from raftcoord.simulator.simulation import Result, simulate
 from raftcoord.testing.world.violation import Violation
+from simulator import shrink
+from simulator.scenarios.generate import generate
+from simulator.scenarios.scenario import ClientPlan, Scenario
+from simulator.shrink import Shrinker
+from simulator.simulation import Result, simulate
 from tests.simulation.small_scenarios import fault, scenario, steps
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ import pytest
 
 from raftcoord.client.core import Core
 from raftcoord.client.net.standby import StandbyConnections
-from raftcoord.simulator.records import Record, succeeded
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from simulator.records import Record, succeeded
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from tests.simulation.small_scenarios import after_run, fault
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`raftcoord-sim`: its output, its exit codes, and replaying a failure from its report."""
+"""`python -m simulator`: its output, its exit codes, and replaying a failure from its report."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftcoord.cli.exits import Exit
-from raftcoord.simulator.command import run
-from raftcoord.simulator.scenarios.scenario import Scenario, decode, encode
-from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.world.scheduler import Scheduler
+from simulator.command import run
+from simulator.scenarios.scenario import Scenario, decode, encode
+from simulator.simulation import simulate
 from tests.simulation.small_scenarios import fault, scenario
 
 pytestmark = pytest.mark.slow
@@ -175,7 +175,7 @@ class TestWithViolation:
     def _check_report(self, text: str, option: str, patch: str) -> None:
         assert "violated: machine\n" in text
         assert re.search(r"^at step \d+, \d+\.\d{6} s; seed \d+: ", text, re.MULTILINE)
-        replay = re.search(r"^replay: raftcoord-sim (.*)", text, re.MULTILINE)
+        replay = re.search(r"^replay: python -m simulator (.*)", text, re.MULTILINE)
         assert replay is not None
         assert replay[1] == f"{option} --patch {patch} --trace"
 

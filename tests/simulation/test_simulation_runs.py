@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.clients import ClientHost
-from raftcoord.simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
-from raftcoord.simulator.kinds import CALLS
-from raftcoord.simulator.records import Outcome
-from raftcoord.simulator.scenarios.generate import generate
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
-from raftcoord.simulator.simulation import Result, simulate
-from raftcoord.simulator.trace import KEPT_LINES, Trace
 from raftcoord.testing.world.disk import FAILPOINTS
+from simulator.checked_world import CheckedWorld
+from simulator.clients import ClientHost
+from simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
+from simulator.kinds import CALLS
+from simulator.records import Outcome
+from simulator.scenarios.generate import generate
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from simulator.simulation import Result, simulate
+from simulator.trace import KEPT_LINES, Trace
 from tests.simulation.broken import VARIANTS
 from tests.simulation.small_scenarios import after_run, fault, scenario
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.server.leader import slow_disk_transfer
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
 from tests.simulation.small_scenarios import after_run, fault, steps
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.simulator.kinds.cli_commands import STATUS, _names_newest_leader
-from raftcoord.simulator.simulation import simulate
+from simulator.kinds.cli_commands import STATUS, _names_newest_leader
+from simulator.simulation import simulate
 from tests.simulation.small_scenarios import fault, scenario
 
 SLOW_DISK = fault("slow_disk", at_ms=300, last_ms=8000, factor=1000)  # a sync takes about a second

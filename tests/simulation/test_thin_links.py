@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.scenarios.directed_links import LINK_SCENARIOS, concurrent_writes, isolated_writes
-from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
-from raftcoord.simulator.simulation import simulate
+from simulator.checked_world import CheckedWorld
+from simulator.scenarios.directed_links import LINK_SCENARIOS, concurrent_writes, isolated_writes
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from simulator.simulation import simulate
 from tests.simulation.small_scenarios import after_run, fault
 
 BYTES_PER_S = 100_000

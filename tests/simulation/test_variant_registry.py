@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftcoord.simulator.checks.invariants import INVARIANTS
-from raftcoord.simulator.scenarios.generate import PROFILES
+from simulator.checks.invariants import INVARIANTS
+from simulator.scenarios.generate import PROFILES
 from tests.simulation.broken import VARIANTS
 from tests.simulation.catches import DIRECTORY, load
 

@@ -22,16 +22,6 @@ from raftcoord.server.frontend import Frontend
 from raftcoord.server.leader.session_expiry import SessionEntry
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.simulator import checked_world
-from raftcoord.simulator.checked_host import CheckedHost
-from raftcoord.simulator.checked_world import CheckedWorld
-from raftcoord.simulator.client_objects import BelievedGrant
-from raftcoord.simulator.clients import ClientHost
-from raftcoord.simulator.faults import corruption, damage
-from raftcoord.simulator.faults.bit_rot import BitFlip, Corruption
-from raftcoord.simulator.faults.disaster_recovery import RecoveryWorld
-from raftcoord.simulator.scenarios.scenario import Scenario
-from raftcoord.simulator.simulation import simulate
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import HEADER_BYTES
@@ -43,6 +33,16 @@ from raftcoord.testing.raft_checks.read_index import (
 )
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
+from simulator import checked_world
+from simulator.checked_host import CheckedHost
+from simulator.checked_world import CheckedWorld
+from simulator.client_objects import BelievedGrant
+from simulator.clients import ClientHost
+from simulator.faults import corruption, damage
+from simulator.faults.bit_rot import BitFlip, Corruption
+from simulator.faults.disaster_recovery import RecoveryWorld
+from simulator.scenarios.scenario import Scenario
+from simulator.simulation import simulate
 from tests.simulation.small_scenarios import after_run, calling, fault, open_world, scenario
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
-from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix
+from simulator.checks.prefix_recount import counted_by_prefix
 
 TTL_MS = 10_000
 WATCHED_BYTES_MAX = 5000  # limit on the store size: each batch serializes the store twice

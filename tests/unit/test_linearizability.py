@@ -42,7 +42,7 @@ from raftcoord.testing.models import (
     TryAcquire,
     Write,
 )
-from raftcoord.testing.queue_model import (
+from simulator.checks.queue_model import (
     Drain,
     GiveBack,
     Put,

@@ -24,7 +24,7 @@ import pytest
 from mutation.functions import Function, Mutant
 from mutation.project import Project
 from mutation.subprocesses import CONTEXT, record_subprocesses, recorded
-from raftcoord.simulator.simulation import simulate
+from simulator.simulation import simulate
 
 SEEDS: Final = "seeds"  # the pseudo test file that holds the seeds
 SEED: Final = "seed "
@@ -199,7 +199,7 @@ class CheckSuite:
         return self._folder / f"{file.replace('/', '.')}.json"
 
     def _digest(self, file: str) -> str:
-        simulation = self.root / "raftcoord/simulator"
+        simulation = self.root / "simulator"
         if file == SEEDS:
             paths = sorted(simulation.rglob("*.py"))
         else:

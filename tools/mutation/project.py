@@ -152,7 +152,6 @@ RAFTCOORD: Final = Project(
         "raftcoord/local/lifeline.py": _DESTRUCTIVE,
         "raftcoord/local/reaper.py": _DESTRUCTIVE,
         "raftcoord/local/watched.py": "runs in an isolated interpreter, which cannot load a mutant",
-        "raftcoord/simulator": _CHECKS_MUTANTS,
         "raftcoord/testing/chaos/interpreter.py": _DESTRUCTIVE,
         "raftcoord/testing/raft_checks": _CHECKS_MUTANTS,
         "raftcoord/testing/world": _CHECKS_MUTANTS,

@@ -3,8 +3,8 @@
 `check` chooses the method. `unique_writes` decides reads and writes of unique values without a search, and
 `search` handles everything else, with the shortcuts in `register_search` for a `Register`.
 
-The object models are in `models` and `queue_model`. This package must stay free of clocks, I/O, randomness
-and knowledge of raftcoord.
+The object models are in `models`. This package must stay free of clocks, I/O, randomness and knowledge of
+raftcoord.
 
 Invariants:
   1. A completed operation takes effect between its call and its return, inclusive.

@@ -1,7 +1,7 @@
 """The deterministic simulation runtime: hosts, networks and disks in one process, driven by a seed.
 
 The simulated hosts run production code. This package does not depend on its two users, the fault injection
-fixture (`raftcoord/testing/chaos`) and raftcoord's own simulation (`raftcoord/simulator`).
+fixture (`raftcoord/testing/chaos`) and raftcoord's own simulation (`simulator/`).
 
     scheduler, process          virtual time; processes with their own event loop and clock
     threads, loops, programs    threads, their event loops, and synchronous clients

@@ -12,8 +12,8 @@ from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import Release
 from raftcoord.server.admin import upgrade
-from raftcoord.simulator.faults.mixed_versions import Mark
 from raftcoord.storage.journal import journal
+from simulator.faults.mixed_versions import Mark
 from tests.simulation.broken.registry import patched, variant
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import DONE
 from raftcoord.objects.limit.state import RateLimit, RateLimits
-from raftcoord.simulator.kinds.limit import Limit
+from simulator.kinds.limit import Limit
 from tests.simulation.broken.registry import patched, variant
 
 

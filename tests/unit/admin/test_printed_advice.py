@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from raftcoord.cli.app import run as run_command
 from raftcoord.members.membership import add_member, replace_member
 from raftcoord.protocol.sessions import OpenSession
-from raftcoord.simulator.faults.bit_rot import stored_batches
 from raftcoord.storage.errors import FatalError
+from simulator.faults.bit_rot import stored_batches
 from tests.support.autojump_loop import let_pass
 from tests.support.engine_cluster import cluster, run
 from tests.support.loopback import free_addresses

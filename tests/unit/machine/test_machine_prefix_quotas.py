@@ -31,7 +31,7 @@ from raftcoord.protocol.prefixes import share_top_prefix, top_prefix_of
 from raftcoord.protocol.quota import SetPrefixQuota
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
-from raftcoord.testing.raft_checks.prefix_recount import prefix_of
+from simulator.checks.prefix_recount import prefix_of
 from tests.support.machine_harness import Harness, by_leader, restored, snapshot
 
 QUOTA_BYTES = 100_000

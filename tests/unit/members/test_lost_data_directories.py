@@ -16,11 +16,11 @@ from raftcoord.members.membership import Contact, Membership, initial_membership
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import REJOINS_PER_DAY_MAX, MemberChanges
-from raftcoord.simulator.faults.bit_rot import _journal_ranges
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, read_owner
 from raftcoord.storage.errors import DataDirectoryDamaged
 from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker, mark_for_rejoin
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from simulator.faults.bit_rot import _journal_ranges
 from tests.support.autojump_loop import LoopClock, let_pass, until
 from tests.support.engine_cluster import Cluster, Member, cluster
 from tests.support.manual_replica import SeededRng

@@ -15,7 +15,6 @@ from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
 from raftcoord.raft.mark_writer import MarkWriter
 from raftcoord.runtime import RealDisk
-from raftcoord.simulator.faults.bit_rot import stored_batches
 from raftcoord.storage.errors import DurableMark, FatalError
 from raftcoord.storage.journal.batch_format import MAGIC
 from raftcoord.storage.journal.journal import Journal
@@ -23,6 +22,7 @@ from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.storage.vote_floor import VoteFloor
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from simulator.faults.bit_rot import stored_batches
 from tests.support.autojump_loop import LoopClock, let_pass, until
 from tests.support.engine_cluster import Cluster, Member, cluster
 from tests.support.rejoin_helpers import restart_to_rejoin, settled

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from raftcoord.simulator.faults.bit_rot import JOURNAL
 from raftcoord.storage.errors import FatalError
+from simulator.faults.bit_rot import JOURNAL
 from tests.support.autojump_loop import until
 from tests.support.engine_cluster import Member, SlowValues, cluster
 

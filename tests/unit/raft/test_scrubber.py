@@ -16,11 +16,11 @@ from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
 from raftcoord.raft.scrubber import REWRITE_RETRY_S
 from raftcoord.runtime import RealDisk
-from raftcoord.simulator.faults.bit_rot import BitFlip, find_bit_flip
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
 from raftcoord.testing.world.faulty_disk import FaultyDisk
+from simulator.faults.bit_rot import BitFlip, find_bit_flip
 from tests.support.autojump_loop import let_pass, until
 from tests.support.engine_cluster import Member, cluster
 
