@@ -35,8 +35,10 @@ PUBLISHED: Final = {  # oldest first
     "0.15.0": "6756d16d3c6115be7a78043813ff0d76f7df553e",
     "0.16.0": "97433d966ce264fc6862de0fa6b13bfddb237f34",
 }
-# The releases to upgrade from. This tree's own version is published too, until the version is raised.
+LATEST: Final = list(PUBLISHED)[-1]
+# This tree's own version is published too, until the version is raised.
 EARLIER: Final = tuple(release for release in PUBLISHED if release != __version__)
+PREVIOUS: Final = EARLIER[-1]  # the only release that runs beside this one
 
 
 def is_in_git_history(release: str) -> bool:

@@ -4,10 +4,12 @@ A schema or a surface is a flat map of facts. A later release may add facts. It 
 only if `accepted.toml` says why.
 
 Invariants:
-  1. A `.json` record holds the facts that its release added, changed and removed. Other records are whole.
+  1. `records` has the stored data and formats of every release. A `.json` record holds the facts that its
+     release added, changed and removed. Other records are whole.
   2. A record that equals the previous release's has no file, and is listed in the release's `unchanged.txt`.
      Any other missing record is an error, so an unrecorded release cannot pass for its predecessor.
   3. Records are written oldest release first, because each builds on the records before it.
+  4. `interfaces` has the interfaces of the latest release only. Each of its records is whole.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from typing import Any, Final
 
 import msgspec
 
+from jepsen_tests.releases import LATEST
+
 RECORDS: Final = Path(__file__).with_name("records")
+INTERFACES: Final = Path(__file__).with_name("interfaces")
 ACCEPTED: Final = tomllib.loads(Path(__file__).with_name("accepted.toml").read_text("utf-8"))
 UNCHANGED: Final = "unchanged.txt"
 GONE: Final = "(gone)"
@@ -113,6 +118,24 @@ def read_packed(release: str, record: str) -> Any:
 
 def read_logs(release: str) -> list[list[tuple[bytes, bytes]]]:
     return read_packed(release, "logs")
+
+
+def write_interface(name: str, packed: bytes) -> None:
+    """Store a recorder's MessagePack result for the latest release, under the file name `name`."""
+    file = INTERFACES / LATEST / name
+    file.parent.mkdir(exist_ok=True)
+    if name.endswith(".json"):
+        text = json.dumps(msgspec.msgpack.decode(packed), indent=0, sort_keys=True)
+        file.write_bytes(f"{text}\n".encode())
+    else:
+        file.write_bytes(lzma.compress(packed))
+
+
+def read_interface(record: str) -> Any:
+    for file in (INTERFACES / LATEST).glob(f"{record}.*"):
+        data = file.read_bytes()
+        return json.loads(data) if file.suffix == ".json" else msgspec.msgpack.decode(lzma.decompress(data))
+    raise FileNotFoundError(f"release {LATEST} has no record {record}: run `make record-release`")
 
 
 def matches(name: str, patterns: list[str]) -> bool:

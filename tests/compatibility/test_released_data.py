@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 import raftcoord
-from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT
+from jepsen_tests.releases import PREVIOUS, PUBLISHED, ROOT
 from raftcoord import Client, LocalCluster, Lock, Queue, Sub, Variable
 from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.offline_reader import read_data_directory
@@ -43,7 +43,7 @@ with celery.Celery(broker=f"raftcoord://{sys.argv[1]}").connection() as connecti
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param(release, marks=() if release == EARLIER[-1] else pytest.mark.slow)
+        pytest.param(release, marks=() if release == PREVIOUS else pytest.mark.slow)
         for release in (*PUBLISHED, CURRENT)
     ],
 )

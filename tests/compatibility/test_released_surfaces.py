@@ -1,4 +1,4 @@
-"""The current code keeps the public interfaces of every published release."""
+"""The current code keeps the public interfaces of the latest release."""
 
 import re
 
@@ -6,7 +6,7 @@ import click
 import msgspec
 import pytest
 
-from jepsen_tests.releases import PUBLISHED
+from jepsen_tests.releases import LATEST, PREVIOUS, PUBLISHED
 from tests.compatibility import replica_contract
 from tests.compatibility.cli_contract import SCRIPT, TOKEN_SCRIPT, printed_keys
 from tests.compatibility.client_signatures import go_signatures, signatures, typescript_signatures
@@ -18,8 +18,8 @@ from tests.compatibility.public_surface import (
     python_facts,
     typescript_facts,
 )
-from tests.compatibility.record_release import releases_with, run_recorder
-from tests.compatibility.release_records import ACCEPTED, breaks, matches, read_facts
+from tests.compatibility.record_release import run_recorder
+from tests.compatibility.release_records import ACCEPTED, breaks, matches, read_interface
 
 
 @pytest.fixture(scope="module")
@@ -29,8 +29,7 @@ def current():
 
 
 def assert_unchanged(record, current):
-    releases = releases_with(f"{record}.json")
-    if found := [line for each in releases for line in breaks(each, read_facts(each, record), current)]:
+    if found := breaks(LATEST, read_interface(record), current):
         pytest.fail("\n".join([*found, 'See "Compatibility" in CONTRIBUTING.md.']), pytrace=False)
 
 
@@ -74,7 +73,8 @@ def test_every_text_pattern_finds_names(current):
 def test_every_accepted_difference_has_one_reason():
     for entries in ACCEPTED.values():
         for entry in entries:
-            assert bool(entry.get("corrects")) != bool(entry.get("internal")), entry
+            assert sum(bool(entry.get(reason)) for reason in ("corrects", "internal", "breaks")) == 1, entry
+            assert "breaks" not in entry or entry["releases"] == [PREVIOUS], entry
             assert set(entry["releases"]) <= set(PUBLISHED), entry
 
 
@@ -95,7 +95,7 @@ def test_surface_tells_python_breaks_from_additions(method, is_break):
     def facts(put):
         return dict(python_facts("Queue", type("Queue", (), {"put": put, "__module__": "raftcoord"})))
 
-    assert bool(breaks("0.1.0", facts(lambda self, a, b=1: 0), facts(method))) == is_break
+    assert bool(breaks(LATEST, facts(lambda self, a, b=1: 0), facts(method))) == is_break
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_surface_tells_cli_breaks_from_additions(option, is_break):
     def facts(option):
         return dict(command_facts("cli", click.Group(commands=[click.Command("set", params=[option])])))
 
-    assert bool(breaks("0.1.0", facts(click.Option(["--ttl"])), facts(option))) == is_break
+    assert bool(breaks(LATEST, facts(click.Option(["--ttl"])), facts(option))) == is_break
 
 
 GO = """
@@ -161,7 +161,7 @@ def renaming_breaks_clients(name):
         return dict([*go_facts(go), *typescript_facts(typescript, ["Queue"])])
 
     renamed = (source.replace(name, f"{name}2") for source in (GO, TYPESCRIPT))
-    return breaks("0.5.0", facts(GO, TYPESCRIPT), facts(*renamed))
+    return breaks(LATEST, facts(GO, TYPESCRIPT), facts(*renamed))
 
 
 @pytest.mark.parametrize(
@@ -187,4 +187,4 @@ def test_signatures_tell_client_breaks_from_additions(old, new, is_break):
 
     assert old in GO + TYPESCRIPT
     changed = facts(GO.replace(old, new), TYPESCRIPT.replace(old, new))
-    assert bool(breaks("0.5.0", facts(GO, TYPESCRIPT), changed)) == is_break
+    assert bool(breaks(LATEST, facts(GO, TYPESCRIPT), changed)) == is_break

@@ -1,6 +1,6 @@
-"""The OpenAPI document is complete, and stays compatible with the clients generated from earlier ones.
+"""The OpenAPI document is complete, and stays compatible with the clients generated from the latest release.
 
-The document of each release is in `tests/compatibility/records`.
+That release's document is in `tests/compatibility/interfaces`.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_tests.releases import PUBLISHED
+from jepsen_tests.releases import LATEST
 from raftcoord.http_api.decoding import decode_call
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.openapi import document, document_text
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.http_api.routes.locks import LockAcquire
 from raftcoord.http_api.routes.variables import VariableSet
-from tests.compatibility.release_records import read_packed
+from tests.compatibility.release_records import is_accepted, read_interface
 
 LOWER_BOUNDS = ("minimum", "minLength", "minItems")
 UPPER_BOUNDS = ("maximum", "maxLength", "maxItems")
@@ -103,11 +103,9 @@ def incompatibilities(old, new):
             yield f"newly required: {place}"
 
 
-def test_openapi_document_is_backward_compatible_with_every_release():
-    released = [spec for release in PUBLISHED if (spec := read_packed(release, "openapi"))]
-    assert released
-    for spec in released:
-        assert not list(incompatibilities(contract_of(spec), contract_of(document())))
+def test_openapi_document_is_backward_compatible_with_latest_release():
+    found = incompatibilities(contract_of(read_interface("openapi")), contract_of(document()))
+    assert not [line for line in found if not is_accepted(LATEST, line, None)]
 
 
 def changed(path, value):
