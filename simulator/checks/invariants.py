@@ -116,10 +116,6 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     "the store knows its size": "the store's byte count equals the sum over all of its fields",
     "quota state": "at the end, the store is over quota only if it uses more than 90% of its limit",
-    "mixed releases": (
-        "until the cluster version is raised, replicas write no file and send no message that "
-        "the oldest release cannot read"
-    ),
     "time does not run ahead": (
         "with fair clocks, cluster time (which TTLs use) advances no faster than the replicas' "
         "clocks, however often leadership changes"
@@ -288,7 +284,7 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     "leaders are known": (
         "while a client leads an election, no other leader is reported. The leader soon becomes "
-        "visible to all clients unless the store is over quota, even alongside older clients"
+        "visible to all clients unless the store is over quota"
     ),
     "elections spare variables": "an election never overwrites an unrelated variable with the same name",
     "services are listed": "a service lookup returns every provider that was registered throughout",

@@ -74,7 +74,7 @@ def cut(scenario: Scenario, at_ms: int) -> Scenario:
 def on_one_replica(scenario: Scenario) -> Scenario:
     """Return a scenario with a single replica, which runs about ten times faster than three."""
     settings = scenario.settings
-    if settings.spares or settings.of_first_release:
+    if settings.spares:
         return scenario
     faults = (
         fault

@@ -15,7 +15,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
-from raftcoord.objects.variable.operations import Swap
+from raftcoord.objects.variable.operations import Reserve, Swap
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
 from simulator.checks.oracle import Oracle
@@ -29,13 +29,11 @@ from tests.simulation.small_scenarios import calling
 pytestmark = pytest.mark.slow
 
 NOT_HERE = {
-    Claim,  # sent only to clusters of version 1
-    *(ClaimLabelled, ClaimMany, Items),  # sent only to clusters before version 5
-    ItemsExplained,  # sent only to clusters of version 5
-    TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
+    # Only stored logs and older clients have these.
+    *(Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained, Reserve),
     Swap,  # sent in `dask_programs`, by a shared client that this test does not watch
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
-    *(Append, CommitWithAppend),  # sent only by the HTTP gateway, and to clusters of version 5
+    *(Append, CommitWithAppend, TimeOfDay),  # sent only by the HTTP gateway
 }
 
 

@@ -14,7 +14,6 @@ from simulator.checked_host import config_of, replica_names
 from simulator.faults.mixed_versions import RELEASE_FAULTS
 from simulator.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
 from simulator.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
-from simulator.kinds.variable import COUNTERS
 from simulator.scenarios import generate as tables
 from simulator.scenarios import rare_cases
 from simulator.scenarios.directed import DIRECTED, directed
@@ -122,7 +121,7 @@ def test_generated_client_plans_are_valid(scenarios: list[Scenario]) -> None:
             assert plan.ttl_ms >= 500
             assert 1 <= len(plan.threads) <= 3
             for step in itertools.chain(*plan.threads):
-                others = COUNTERS if step.kind == "get" else ()  # counters are also read
+                others = [name for theme in THEMES if step.kind in theme.reads for name in theme.names]
                 assert step.name in (*names[step.kind], *others)
                 assert step.think_ms >= 0
                 assert step.count >= 1

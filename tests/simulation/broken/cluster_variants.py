@@ -12,7 +12,6 @@ from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import Release
 from raftcoord.server.admin import upgrade
-from raftcoord.storage.journal import journal
 from simulator.faults.mixed_versions import Mark
 from tests.simulation.broken.registry import patched, variant
 
@@ -56,13 +55,6 @@ def version_raised_without_full_support() -> Iterator[None]:
         return max(version, *known)
 
     with patched(upgrade, next_version=broken):
-        yield
-
-
-@variant
-def journal_format_changed_at_once() -> Iterator[None]:
-    """New journal segments use the newest format while a rollback to release 0.1.0 is still allowed."""
-    with patched(journal, STAMPED_SINCE=1):
         yield
 
 

@@ -39,26 +39,6 @@ def returned_permits_stay_consumed() -> Iterator[None]:
 
 
 @variant
-def legacy_reservation_skips_wait_queue() -> Iterator[None]:
-    """A reservation by a 0.2.0 client takes its permits immediately, ahead of the wait queue."""
-    reserve = RateLimits._reserve
-
-    def broken(limits: Any, session: Any, sequence: int, operation: Any) -> Any:
-        result = reserve(limits, session, sequence, operation)
-        limit = limits.table.get(operation.name)
-        place = None if limit is None else limit.waiters.pop((session.id, sequence), None)
-        if place is not None:
-            limit.queued_permits -= operation.cost
-            limits.context.grow(limit, -place.size_bytes)
-            limit.take(operation.cost, 0)
-            limits._reschedule_or_drop(limit)
-        return result
-
-    with patched(RateLimits, _reserve=broken):
-        yield
-
-
-@variant
 def smaller_limit_forgets_permits() -> Iterator[None]:
     """Lowering a limit forgets the permits beyond it. The model agrees, so only the history can show it."""
     change = Limit.change

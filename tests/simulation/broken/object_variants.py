@@ -23,7 +23,7 @@ from raftcoord.objects.latch.state import Latches
 from raftcoord.objects.semaphore.operations import Acquire
 from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store import state as store_state
-from raftcoord.objects.topic.operations import for_version
+from raftcoord.objects.topic.operations import Publish, PublishPartial
 from raftcoord.objects.topic.state import Topics
 from raftcoord.objects.variable.history import RecentChanges
 from raftcoord.objects.variable.state import Lifetime, Variables
@@ -138,7 +138,9 @@ def omitted_limits_are_reset() -> Iterator[None]:
     publish = Topics._publish
 
     def broken(self: Any, session: Any, sequence: int, operation: Any) -> Result:
-        return publish(self, session, sequence, for_version(operation, 4))
+        if type(operation) is PublishPartial:
+            operation = operation.with_defaults(Publish)
+        return publish(self, session, sequence, operation)
 
     with patched(Topics, _publish=broken):
         yield

@@ -1,4 +1,4 @@
-"""Planted bugs in schedules, in the state machine and in 0.2.0 clients."""
+"""Planted bugs in schedules."""
 
 from __future__ import annotations
 
@@ -8,23 +8,14 @@ from typing import Any
 
 import msgspec
 
-from raftcoord.objects.schedule import compat_handle, fired
+from raftcoord.objects.schedule import fired
 from raftcoord.objects.schedule.operations import AHEAD_MS_MAX, Turn
 from raftcoord.objects.schedule.state import Schedules
-from raftcoord.objects.store.operations import Commit
-from raftcoord.objects.variable.state import Variables
 from raftcoord.server.health.agreed_clock import AgreedClock
 from raftcoord.server.leader import scheduler as scheduler_module
 from raftcoord.server.leader.scheduler import Scheduler
 from raftcoord.server.leader.timekeeper import Timekeeper
 from tests.simulation.broken.registry import patched, variant
-
-
-@variant
-def legacy_schedule_without_condition() -> Iterator[None]:
-    """A 0.2.0 client enqueues a scheduled run even if another client already has."""
-    with patched(compat_handle, Commit=lambda conditions, changes: Commit([], changes)):
-        yield
 
 
 @variant
@@ -44,15 +35,8 @@ def scheduled_runs_not_deduplicated() -> Iterator[None]:
 
 
 @variant
-def legacy_schedule_marker_not_updated() -> Iterator[None]:
-    """The cluster does not tell 0.2.0 clients which scheduled runs it has enqueued."""
-    with patched(Variables, set_schedule_marker=lambda *_, **__: None):
-        yield
-
-
-@variant
 def schedule_always_writes_its_variable() -> Iterator[None]:
-    """A schedule stores its last run in the variable of its name, although no 0.2.0 client runs it."""
+    """A schedule stores its last run in the variable of its name, which nobody asked for."""
     with patched(Schedules, _has_lazy_markers=False):
         yield
 
