@@ -14,11 +14,9 @@ _DETAILS: Final = {
         "it has reached the limit of 100,000; make fewer concurrent calls"
     ),
     "too many objects of this kind": "the store has reached its limit of 10,000,000; delete unused objects",
-    "too many waiters on this object": (
-        "it has reached the limit of 10,000 (100,000 before cluster version 3); retry later"
-    ),
+    "too many waiters on this object": ("it has reached the limit of 10,000; retry later"),
     "too many calls wait for events, variables and topics": (
-        "this token (before cluster version 7, the cluster) has reached its limit of 10,000 (5,000 for "
+        "this token has reached its limit of 10,000 (5,000 for "
         "read-only tokens); the first 100 calls per object are always accepted; retry later"
     ),
     "too many locks, leases and claims in this session": (
@@ -26,7 +24,7 @@ _DETAILS: Final = {
         "or use several clients"
     ),
     "too many calls wait for several queues": (
-        "this call would exceed the limit of 12,000 slots per token (before cluster version 7, per cluster), "
+        "this call would exceed the limit of 12,000 slots per token, "
         "of which a call takes 4 plus 1 per queue; use fewer or smaller queue groups"
     ),
     "too many claims on this queue": "it has reached the limit of 100,000; acknowledge or requeue some",

@@ -19,7 +19,7 @@ class Usage(msgspec.Struct, gc=False):
         client: the client's name, as the client reported it, and its host; empty in a token's row.
             Timers and schedules have a label in parentheses.
         busy_share: busy seconds per second. Like `requests_per_s`, it is a moving average.
-        denied_per_s: the part of `requests_per_s` that lacked a permission; absent before release 0.7.0.
+        denied_per_s: the part of `requests_per_s` that lacked a permission.
     """
 
     token: str

@@ -13,7 +13,7 @@ const showClients = filtered(
     { title: "Holds", cell: (row) => listed(row.holds, row.holds_count), sort: (row) => -row.holds_count },
     { title: "Waiting for", cell: (row) => listed(row.waits, row.waits_count), sort: (row) => -row.waits_count },
   ],
-  () => empty("No clients", "Before cluster version 5, only clients that hold or wait for something are listed."),
+  () => empty("No clients", "No client that this token may see has a session."),
   (row) => [clientName(row), ...row.holds, ...row.waits],
 );
 

@@ -41,7 +41,7 @@ poller(
     const { usage } = await get("usage", {}, signal);
     for (const [name, [create, title, hint]] of Object.entries(TABLES)) {
       show(find(`#load-${name}`), usage?.[name] ?? null, (rows) => {
-        if (rows === null) return empty("Unknown", "No reachable replica reports its load. This needs release 0.6.0 or later.");
+        if (rows === null) return empty("Unknown", "No reachable replica reports its load.");
         return rows.length ? create(rows) : empty(title, hint);
       });
     }

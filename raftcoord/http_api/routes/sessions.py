@@ -31,7 +31,7 @@ class SessionOpen(Call):
     """Open a session for numbered writes.
 
     Writes that carry it in `once` are safe to retry, at any rate. The session holds nothing and needs no
-    renewal or cleanup. Needs cluster version 6.
+    renewal or cleanup.
     """
 
     path, returns = "session/open", responses.Session
