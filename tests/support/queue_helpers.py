@@ -8,6 +8,7 @@ import pytest
 from raftcoord import NoAnswer, aio
 from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.objects.queue.client.batch import REQUEUED
+from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.runtime import Runtime
 from tests.support.autojump_loop import LoopClock
 from tests.support.fake_replica import Peer
@@ -15,7 +16,7 @@ from tests.support.machine_replica import harness_at, serve
 
 
 @contextlib.asynccontextmanager
-async def filled(count, version=6, value=lambda number: number, **options):
+async def filled(count, version=THIS_RELEASE.max_version, value=lambda number: number, **options):
     """Yield the replica, and a queue with `count` items. Cluster time follows the event loop's."""
     async with Peer() as peer:
         harness, now = serve(peer, harness_at(version)), asyncio.get_running_loop().time
