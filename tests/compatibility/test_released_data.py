@@ -23,6 +23,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Size
 from raftcoord.objects.variable.operations import Get
 from raftcoord.protocol.values import pack_name, unpack_value
+from raftcoord.protocol.versions import OLDEST_SERVED_VERSION
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.snapshot.file_format import read_chunks
 from tests.compatibility.record_release import run_recorder
@@ -101,6 +102,7 @@ def test_released_backup_restores(stored, tmp_path):
     (snapshot,), machine = tmp_path.rglob("*.snap"), Machine(KINDS)
     with contextlib.closing(RealDisk().open(str(snapshot))) as file:
         machine.restore(read_chunks(file))
+    assert machine.version >= OLDEST_SERVED_VERSION
     assert unpack_value(machine.query(Get(pack_name(NAME)))[1][0]) == VALUE
     assert [machine.query(Size(pack_name(name)))[1] for name in (NAME, LATE_NAME)] == [1, 0]
 

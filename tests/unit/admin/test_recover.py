@@ -14,13 +14,14 @@ import msgspec
 import pytest
 
 from raftcoord.backup.backup_file import BackupError
-from raftcoord.backup.recover import compare_data_directories, compare_replicas, recover
+from raftcoord.backup.recover import _replay, compare_data_directories, compare_replicas, recover
 from raftcoord.cli.app import run as run_command
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Member, Membership
 from raftcoord.members.membership_log import encode_membership_entry
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.sessions import OpenSession
+from raftcoord.protocol.versions import OLDEST_SERVED_VERSION
 from raftcoord.runtime import ReadOnlyDisk, Runtime
 from raftcoord.storage.data_directory import DataDirectory, read_owner
 from raftcoord.storage.errors import FatalError
@@ -424,3 +425,12 @@ def test_repeated_recover_keeps_first_result_and_never_mixes_results(tmp_path: P
         recover(comparison.most_up_to_date, str(second), "r1", now_ms=NOW_MS)
     for other in (old, str(second)):
         assert "belong to different clusters" in refusal(str(first), other)
+
+
+def test_recover_raises_an_old_cluster_version_only_in_the_new_directory(tmp_path: Path) -> None:
+    old, new = make_cluster(tmp_path, {"r1": [1, 1]})["r1"], str(tmp_path / "new")
+    with compare_data_directories([old]) as comparison:
+        recover(comparison.most_up_to_date, new, "r1", now_ms=NOW_MS)
+    for path, version in (old, 1), (new, OLDEST_SERVED_VERSION):
+        with compare_data_directories([path]) as comparison:
+            assert _replay(comparison.most_up_to_date).version == version
