@@ -27,7 +27,8 @@ def upgrade(check: bool) -> None:
     Run this once all replicas run the new release. It enables the new features and is irreversible: until
     then, any replica can be rolled back. Exits with 1 if a replica blocks the upgrade.
     """
-    before, after = make_admin().upgrade(check=check)
+    response = make_admin().ask_leader("upgrade", check)
+    before, after = response["before"], response["after"]
     if before == after:
         echo(f"The cluster is at version {after}, the latest that its replicas support.")
     elif check:
@@ -39,6 +40,12 @@ def upgrade(check: bool) -> None:
         echo(
             f"The cluster is now at version {after}. Replicas cannot be rolled back to a release that "
             "lacks it."
+        )
+    if response.get("fills_store"):
+        echo(
+            f"Version {after} counts more of each object's memory, which puts the store over quota. Reads "
+            "and deletes work, but new data is rejected until you delete data or raise "
+            "`limits.store_bytes_max`."
         )
 
 

@@ -249,7 +249,7 @@ async def test_version_upgrade_does_not_enforce_detected_store_limit(tmp_path: P
     await server.stop()
 
 
-async def test_upgrade_is_rejected_if_ttl_overhead_would_exceed_quota(tmp_path: Path) -> None:
+async def test_upgrade_proceeds_and_reports_that_ttl_overhead_fills_the_store(tmp_path: Path) -> None:
     config = make_config(tmp_path, limits={"store_bytes_max": LIMIT_BYTES})
     server = ReplicaServer(config, Runtime(clock=LoopClock()))
     with mock.patch.object(Bootstrapper, "_common_version", return_value=3):
@@ -260,11 +260,12 @@ async def test_upgrade_is_rejected_if_ttl_overhead_would_exceed_quota(tmp_path: 
     for write in writes:
         assert (await caller.call(write))[0] == Code.OK
     for check in (True, False):
-        with pytest.raises(RequestImpossible, match=r"stays at version 3: .* over quota .* of 30,000 B"):
-            await upgrade(check)
+        assert await upgrade(check) == {"before": 3, "after": THIS_RELEASE.max_version, "fills_store": True}
+    assert "fills_store" not in await upgrade(False)
+    caller = Caller(await RawClient.with_session(server, nonce=b"m" * 16))  # the first has an unread notice
+    assert (await caller.call(variable.Set(b"new", b"v")))[0] == Code.STORE_FULL
     for write in writes[30:]:
-        await caller.call(variable.Delete(write.name))
-    assert (await upgrade(False))["after"] == THIS_RELEASE.max_version
+        assert (await caller.call(variable.Delete(write.name)))[0] == Code.OK
     assert (await caller.call(writes[30]))[0] == Code.OK
     assert [(await caller.call(write))[0] for write in writes[31:]][-1] == Code.STORE_FULL
     await server.stop()

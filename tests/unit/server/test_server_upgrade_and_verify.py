@@ -221,6 +221,9 @@ async def test_upgrade_is_rejected_while_replica_is_down(tmp_path: Path) -> None
         code, text = await ask(leader_of(servers), "upgrade", False)
         assert code == Code.REFUSED
         assert f"{down.config.name} did not report its release to the leader" in text
+        assert f"`raftcoord member remove {down.config.name}`" in text
+        assert (await ask(leader_of(servers), "member_remove", down.config.name, "1" * 16))[0] == Code.OK
+        assert (await ask(leader_of(servers), "upgrade", False))[0] == Code.OK
 
 
 # Corruption check.
