@@ -19,17 +19,12 @@ from raftcoord.protocol.values import DEPTH_MAX
 IDEMPOTENCY_KEY_PATTERN: Final = "^[!-~]{1,255}$"
 NO_NAMESPACE: Final = Namespace()
 _DECODERS: Final = {route: msgspec.json.Decoder(route).decode for route in ROUTES}
-_GZIP_MAGIC: Final = b"\x1f\x8b"
-_JSON_OBJECT: Final = re.compile(rb'\s*{\s*["}]')
 _USER_DATA_FIELDS: Final = frozenset({"value", "expected_value", "delta", "request"})
 
 
 def decode_call(route: type[Call], body: bytes, content_encoding: str | None = None) -> Call:
     """Decode and validate a request body. Raises ApiError."""
     body = body.removeprefix(codecs.BOM_UTF8)  # Windows tools write it
-    # The header alone is no reason to refuse: some callers put a charset there.
-    if body.startswith(_GZIP_MAGIC) or (_is_compression(content_encoding) and not _JSON_OBJECT.match(body)):
-        raise ApiError("unsupported_encoding", "the gateway does not decompress bodies: send plain JSON")
     try:
         try:
             call: Call = _DECODERS[route](body)
@@ -38,12 +33,14 @@ def decode_call(route: type[Call], body: bytes, content_encoding: str | None = N
     except RecursionError:
         raise ApiError("bad_request", f"the body is nested deeper than {DEPTH_MAX} levels") from None
     except ValueError as error:
+        # The header alone is no reason to refuse: some callers put a charset there.
+        is_encoded = content_encoding is not None and content_encoding.lower() != "identity"
+        if is_encoded and not isinstance(error, msgspec.ValidationError):
+            raise ApiError(
+                "unsupported_encoding", "the gateway does not decompress bodies: send plain JSON"
+            ) from None
         raise ApiError("bad_request", sanitize_error(f"invalid request body: {error!s:.300}")) from None
     return call
-
-
-def _is_compression(content_encoding: str | None) -> bool:
-    return content_encoding is not None and content_encoding.lower() != "identity"
 
 
 def decode_cancelled_call(cancel: WaitCancel) -> Call:

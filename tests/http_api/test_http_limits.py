@@ -101,10 +101,13 @@ def test_gateway_accepts_bom_and_rejects_compressed_body_with_415(gateway, name)
     gateway.ok("variable/get", codecs.BOM_UTF8 + body)
     for harmless in ("identity", "UTF-8"):
         gateway.ok("variable/get", body, headers={"Content-Encoding": harmless})
-    for encoding, compress in (("gzip", gzip.compress), (None, gzip.compress), ("deflate", zlib.compress)):
+    for encoding, compress in (("gzip", gzip.compress), ("deflate", zlib.compress)):
         reply = gateway.post("variable/get", compress(body), headers={"Content-Encoding": encoding})
         assert reply.error == (415, "unsupported_encoding", "no")
         assert reply.headers["Accept-Encoding"] == "identity"
+    assert gateway.post("variable/get", gzip.compress(body)).error == (400, "bad_request", "no")
+    invalid = gateway.post("variable/get", b'{"name": 7}', headers={"Content-Encoding": "UTF-8"})
+    assert invalid.error == (400, "bad_request", "no")
 
 
 BROWSER = {"User-Agent": "Mozilla/5.0"}
