@@ -29,7 +29,6 @@ from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import Cancel, CloseSession, ExpireSessions, OpenSession
-from raftcoord.protocol.versions import READER_QUOTA_SINCE
 from raftcoord.testing.world.violation import Violation
 from simulator.kinds import MODELS
 from simulator.kinds.queue_model import Queues
@@ -78,7 +77,9 @@ class Oracle:
         on_expired: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.model = Model(MODELS)
-        self.model.is_read_only = lambda session: self._is_read_only(self.tokens.owners.get(session, ""))
+        self.model.is_read_only = lambda session: self.tokens.is_read_only(
+            self.tokens.owners.get(session, "")
+        )
         self.cluster = ClusterModel()
         self.tokens = TokenModel()
         self.model.owner_of, self.model.permits = self.tokens.owners.__getitem__, self.tokens.permits
@@ -117,7 +118,6 @@ class Oracle:
         served = 0  # effects compared so far; the machine lists them in command order
         if len(commands) != len(applied.results):
             raise Violation("machine", f"{len(applied.results)} results for {len(commands)} commands")
-        self.model.version = self.cluster.version
         self.model.sent_to_read = {
             (completion.session, completion.sequence)
             for completion in applied.completed
@@ -135,7 +135,6 @@ class Oracle:
             self._apply_command(command, result, ended)
             served += self._compare_effects(self.model.effects, applied.completed[served:])
         self._floor = None
-        self.model.deferral.check_version(self.cluster.version)
         if ended != applied.ended:
             raise Violation("machine", f"sessions {applied.ended} ended at index {index}, expected {ended}")
         if served < len(applied.completed):
@@ -252,7 +251,7 @@ class Oracle:
                 (Code.UNAUTHENTICATED, None), result, f"an unauthorized session at index {self.index}"
             )
             return
-        is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self._is_read_only(owner)
+        is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self.tokens.is_read_only(owner)
         if code == Code.LIMIT and existing_session is None and is_full:
             return
         if code != Code.OK or (existing_session is not None and existing_session != session):
@@ -265,9 +264,6 @@ class Oracle:
             self._nonces[nonce] = session
             self.model.sessions[session] = Session(operation.client_name)
             self.tokens.owners[session] = owner
-
-    def _is_read_only(self, owner: str) -> bool:
-        return self.cluster.version >= READER_QUOTA_SINCE and self.tokens.is_read_only(owner)
 
     def _forget_nonces(self) -> None:
         if len(self._nonces) != len(self.model.sessions):

@@ -156,10 +156,6 @@ class Store(ObjectKind):
                 is_met = self.store.of(Variables).matches(condition.name, condition.expected)
             if not is_met:
                 return Code.CONFLICT, [position, None]
-        schedules: Any = self.store.kinds["schedule"]
-        run_of = schedules.run_by_client(operation)
-        if run_of is not None and schedules.corrects_client(run_of):
-            return Code.CONFLICT, [0, None]
         trial = copy.deepcopy(self.store)
         for kind in trial.kinds.values():
             kind.begin_precheck()
@@ -169,8 +165,6 @@ class Store(ObjectKind):
                 code, payload = result or (Code.WAITING, None)
                 return code, [len(operation.conditions) + position, payload]
         results = [self.store.attempt(session_id, sequence, change) for change in operation.changes]
-        if run_of is not None:
-            schedules.follow_client(run_of)
         return Code.OK, [result and result[1] for result in results]
 
     do_commit_in_order = do_commit_with_append = do_commit

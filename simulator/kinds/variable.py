@@ -9,17 +9,14 @@ from fractions import Fraction
 from typing import Any, Final
 
 from raftcoord import aio
-from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.variable import operations as ops
 from raftcoord.protocol.errors import BadRequest, Code
-from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
+from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value, unpack_value
-from raftcoord.protocol.versions import LAZY_MARKER_SINCE, SIGNED_ADD_SINCE
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
 from simulator.caller import Caller, step_timeout_s
 from simulator.kind import Call, Kind, Theme
-from simulator.model import limits
 from simulator.model.store import (
     ANYTHING,
     Hold,
@@ -32,9 +29,6 @@ from simulator.records import History, Outcome, Record, group_by_name, operation
 from simulator.scenarios.scenario import Step
 
 # Model.
-
-
-_TIMES_MS: Final = 1_700_000_000_000, 4_000_000_000_000  # the plausible range for a schedule's last run
 
 
 @dataclass
@@ -74,7 +68,7 @@ class Variables(ObjectKind):
     def end(self, ended: list[int], fences: set[Number]) -> None:
         for name, variable in list(self.table.items()):
             if variable.owner is not None and variable.revision in fences:
-                self.unset(name)
+                del self.table[name]
 
     def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for name, variable in self.table.items():
@@ -82,15 +76,7 @@ class Variables(ObjectKind):
                 yield variable.deadline_ms, variable.revision.assigned, name
 
     def expire(self, name: bytes) -> None:
-        self.unset(name)
-
-    def unset(self, name: bytes) -> None:
-        """Delete a variable. Before version 4, a schedule of that name stores its `done_ms` instead."""
         del self.table[name]
-        schedules: Any = self.store.kinds["schedule"]
-        done_ms = schedules.done_ms(name)
-        if done_ms and self.store.version < LAZY_MARKER_SINCE:
-            self._assign(name, pack_value(done_ms), None)
 
     def read_get(self, state: tuple[bytes, Number] | None, operation: ops.Get) -> OperationResult | None:
         if state is not None:
@@ -158,7 +144,7 @@ class Variables(ObjectKind):
         if not {type(number) for number in numbers} <= {int, float}:
             return Code.WRONG_TYPE, None
         number = numbers[0] + numbers[1]
-        if type(number) is int and number >= 2**63 and self.store.version >= SIGNED_ADD_SINCE:
+        if type(number) is int and number >= 2**63:
             return Code.OVERFLOW, None
         try:
             total = pack_value(math.nan if math.isnan(number) else number)
@@ -176,31 +162,8 @@ class Variables(ObjectKind):
             current.deadline_ms = self._deadline_ms(operation.ttl_ms)
         return Code.OK, current is not None
 
-    def do_reserve(self, session_id: int, sequence: int, operation: ops.Reserve) -> OperationResult:
-        if self.store.version >= Take.since:
-            limits: Any = self.store.kinds["limit"]
-            result: OperationResult = limits.reserve_legacy(session_id, sequence, operation)
-            return result
-        current, now_us = self.table.get(operation.name), self.store.now_ms * 1000
-        taken_until = now_us
-        if current is not None:
-            try:
-                taken_until = unpack_value(current.value)
-            except BadRequest:
-                return Code.WRONG_TYPE, None
-            if type(taken_until) is not int:
-                return Code.WRONG_TYPE, None
-        if not operation.cost:
-            return Code.OK, [min(max(0, math.ceil(Fraction(taken_until - now_us, 1000))), SEQUENCE_MAX), 0]
-        until = max(now_us, taken_until) + operation.cost * operation.per_ms * 1000 // operation.limit
-        wait_ms = max(0, math.ceil(Fraction(until - now_us, 1000)) - operation.per_ms)
-        if wait_ms > operation.wait_ms_max or until > SEQUENCE_MAX:
-            return Code.HELD, min(wait_ms, SEQUENCE_MAX)
-        deadline_ms = max(1, math.ceil(Fraction(until, 1000)))
-        return Code.OK, [wait_ms, self._assign(operation.name, pack_value(until), deadline_ms)]
-
     def take_over_limit(self, name: bytes) -> int:
-        """Delete the state that a rate limit stored here before version 3, and return its `empty_us` or 0."""
+        """Delete a variable that looks like the stored state of a rate limit, and return its time or 0."""
         current = self.table.get(name)
         try:
             until = None if current is None else unpack_value(current.value)
@@ -213,44 +176,12 @@ class Variables(ObjectKind):
         del self.table[name]
         return until
 
-    def is_in_use(self, name: bytes) -> bool:
-        """Whether a variable is set or has waiters."""
-        return name in self.table or bool(self.wait_queue(name))
-
-    def schedule_done_ms(self, name: bytes) -> int:
-        """Return the `done_ms` that a schedule stored in this variable, or 0 if it holds no such time."""
-        current = self.table.get(name)
-        try:
-            time_ms = None if current is None or current.owner else unpack_value(current.value)
-        except BadRequest:
-            return 0
-        if current is None or current.deadline_ms or type(time_ms) is not int:
-            return 0
-        return time_ms if _TIMES_MS[0] < time_ms < _TIMES_MS[1] else 0
-
-    def note_schedule(self, name: bytes, done_ms: int) -> None:
-        """Store a schedule's `done_ms` in its variable, where clients of release 0.2.0 read it."""
-        if not self.is_in_use(name) and limits.is_full(self):
-            return
-        if name not in self.table or self.schedule_done_ms(name) not in (0, done_ms):
-            self._assign(name, pack_value(done_ms), None)
-
-    def overwrite(self, name: bytes, done_ms: int) -> None:
-        """Store a schedule's `done_ms` in its variable, whatever that holds."""
-        if self.is_in_use(name) or not limits.is_full(self):
-            self._assign(name, pack_value(done_ms), None)
-
-    def forget_schedule(self, name: bytes, done_ms: int) -> None:
-        """Delete the variable of a removed schedule, if it still holds the schedule's `done_ms`."""
-        if done_ms and self.schedule_done_ms(name) == done_ms:
-            self.unset(name)
-
     def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> OperationResult:
         current = self.table.get(operation.name)
         if operation.revision and (current is None or current.revision.value != operation.revision):
             return Code.CONFLICT, self.state(operation.name)
         if current is not None:
-            self.unset(operation.name)
+            del self.table[operation.name]
         return Code.OK, current is not None
 
 

@@ -4,7 +4,7 @@ The model does not count the budget. The machine decides which waits a batch ser
 clients cannot tell, except by the delay.
 
 Checked invariants:
-  1. Only a batch that says so leaves a wait unserved, and none does before cluster version 7.
+  1. Only a batch that says so leaves a wait unserved.
   2. A deferred wait is next in its wait queue when it is served, or gets the result from when it was woken.
   3. No command gets a negative result, or removes items, while a waiter on its object could be served.
 """
@@ -19,7 +19,6 @@ from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import Cancel
-from raftcoord.protocol.versions import SERVING_BUDGET_SINCE
 from raftcoord.testing.world.violation import Violation
 from simulator.model.limits import names_in
 
@@ -56,11 +55,6 @@ class Deferral:
                 raise Violation("first in, first out", f"session {session} sequence {sequence} is not next")
         if self.woken and not self.is_active:
             raise Violation("machine", f"woken waits were forgotten: {list(self.woken)}")
-
-    def check_version(self, version: int) -> None:
-        """Check invariant 1 with the cluster version at the end of the batch."""
-        if self.is_active and version < SERVING_BUDGET_SINCE:
-            raise Violation("machine", f"waits were deferred at cluster version {version}")
 
     def take_result(self, wait: Wait) -> OperationResult:
         """Remove a woken wait and return its result."""

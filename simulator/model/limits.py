@@ -10,16 +10,13 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.queue.operations import Configure, Pause
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.operations import Commit, UseReserve
-from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import CloseSession
-from raftcoord.protocol.versions import CONTAINMENT_SINCE
 
 if TYPE_CHECKING:
     from simulator.model.store import Model, ObjectKind, OperationResult
@@ -76,10 +73,7 @@ def rejection(
 
     `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
     """
-    is_containment = (
-        isinstance(operation, Pause | Configure) and operation.name in model.kinds["queue"].names()
-    )
-    if is_containment and model.version >= CONTAINMENT_SINCE:
+    if isinstance(operation, Pause | Configure) and operation.name in model.kinds["queue"].names():
         return None
     if isinstance(operation, semaphore.Configure) and operation.name in model.kinds["semaphore"].names():
         return None
@@ -101,8 +95,7 @@ def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool
     if isinstance(operation, Commit):
         alone = any(may_reject(model, session_id, change) for change in operation.changes)
         return alone or _exceed_limit_together(model, session_id, operation.changes)
-    is_of_limit = isinstance(operation, Reserve) and model.version >= Take.since
-    kind = model.kinds.get("limit" if is_of_limit else name_of(type(operation)).partition("_")[0])
+    kind = model.kinds.get(name_of(type(operation)).partition("_")[0])
     if kind is None:
         return False
     names, known = names_in(operation), _names_of(kind)

@@ -25,12 +25,6 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
-from raftcoord.protocol.versions import (
-    BATCHED_CLEANUP_SINCE,
-    FAIR_EXPIRY_SINCE,
-    ITEM_FAILURES_SINCE,
-    SERVING_BUDGET_SINCE,
-)
 from simulator.model import limits
 from simulator.model.deferral import Deferral
 from simulator.model.quotas import QuotaModel
@@ -313,7 +307,6 @@ class Model:
         self.sessions: dict[int, Session] = {}
         self.ending: dict[int, Session] = {}  # ended sessions that still have waits
         self.expired: set[int] = set()  # sessions that ended by expiry
-        self.recorded_expiries: set[int] = set()  # the subset that a queue item's failure reports as expired
         self.waits: list[Wait] = []
         self.deferral = Deferral(self)
         self.effects: list[tuple[Wait, OperationResult]] = []
@@ -325,7 +318,6 @@ class Model:
         self.quotas = QuotaModel()
         self.voided_fences: list[Number] = []  # revoked without notifying their holders
         self.now_ms = 0
-        self.version = 1  # the cluster version
         self.owner_of: Callable[[int], str] = lambda session_id: ""  # a session's token
         self.permits: Callable[[str, Operation[Any]], bool] = lambda owner, operation: True
         self.release_budget = self.wait_budget = 0  # cleanup work left in this batch
@@ -489,20 +481,16 @@ class Model:
         self.deferral.begin_batch(applied or Applied())
         self._prune()
         self._expire_due()
-        budget = self.release_budget = self.wait_budget = (
-            RELEASED_PER_BATCH_MAX if self.version >= BATCHED_CLEANUP_SINCE else 2**63
-        )
+        budget = self.release_budget = self.wait_budget = RELEASED_PER_BATCH_MAX
         known = self._all_sessions
         self._release([], [hold for hold in self._held() if hold.session not in known], budget)
         self._clean_up_sessions(sorted(self.ending)[:budget])
         self.release_budget = self.wait_budget = budget
 
     def _expire_due(self) -> None:
-        """Fire timers in order. Since version 7, the lanes share the second half of the budget."""
-        most = EXPIRIES_PER_BATCH_MAX
-        if self.version >= BATCHED_CLEANUP_SINCE:
-            most = min(most, RELEASED_PER_BATCH_MAX)
-        most -= self._fire(None, most // 2 if self.version >= FAIR_EXPIRY_SINCE else most)
+        """Fire timers in order. The lanes share the second half of the budget."""
+        most = min(EXPIRIES_PER_BATCH_MAX, RELEASED_PER_BATCH_MAX)
+        most -= self._fire(None, most // 2)
         while lanes := list(dict.fromkeys(lane_of("", name) for name, _ in self._due(None)))[:most]:
             most -= sum(self._fire(lane, most // len(lanes)) for lane in lanes)
 
@@ -533,8 +521,6 @@ class Model:
     def expire(self, session_ids: list[int]) -> None:
         """End live sessions because they have expired."""
         self.expired.update(session_ids)
-        if self.version >= ITEM_FAILURES_SINCE:
-            self.recorded_expiries.update(session_ids)
         self.end(session_ids)
 
     def end(self, session_ids: list[int]) -> None:
@@ -552,8 +538,7 @@ class Model:
             )
             for wait in takewhile(lambda _: self.wait_budget > 0, waits):
                 self._abandon_wait(wait)
-                is_weighted = self.version >= SERVING_BUDGET_SINCE
-                self.wait_budget -= 1 + (len(limits.names_in(wait.operation)) // 32 if is_weighted else 0)
+                self.wait_budget -= 1 + len(limits.names_in(wait.operation)) // 32
         gone = [
             session_id
             for session_id in ended

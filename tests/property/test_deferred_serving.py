@@ -1,6 +1,6 @@
 """Crowded wait queues under tiny budgets, checked by the simulation's oracle.
 
-Each log starts at cluster version 6 and is upgraded. A second machine is often restored from a snapshot.
+Each log starts at cluster version 8 and is upgraded. A second machine is often restored from a snapshot.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel, CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
@@ -115,8 +116,6 @@ class Run:
             return self.retries.pop(0)
         session, chance = rng.choice(sessions), rng.random()
         operation = self.choose(rng, min(session.holds, default=1))
-        if operation.since > self.machine.version:
-            return self.command()
         if chance < 0.06 and session.waits:
             operation = CloseSession() if chance < 0.02 else Cancel(rng.choice(list(session.waits)))
         return Command(session.id, self.sequence, max(0, self.sequence - 30), operation)
@@ -141,8 +140,8 @@ class Run:
     def play(self) -> None:
         knobs = {"served_per_batch": [0, 1, 2, 8], "released_per_batch": [2, 4, 1000]}
         with tuned({name: self.rng.choice(values) for name, values in knobs.items()}):
-            for version, batches in ((6, 8), (7, 15), (8, 35)):
-                self.apply(by_leader(RaiseVersion(version, f"0.{version}.0")))
+            for version, batches in ((8, 23), (THIS_RELEASE.max_version, 35)):
+                self.apply(by_leader(RaiseVersion(version, THIS_RELEASE.first_releases[version - 1])))
                 for _ in range(batches):
                     self.apply(*(self.command() for _ in range(self.rng.randrange(10))))
             self.twin.reset_for_restore(10**6)
@@ -152,10 +151,28 @@ class Run:
             assert self.machine.next_deadline_ms() != 0
 
 
-# With 2442, a put is cancelled after its queue was closed and created again.
-@pytest.mark.parametrize("seed", sorted({*range(len(WORKLOADS) * examples(50)), 2442}))
+@pytest.mark.parametrize("seed", range(len(WORKLOADS) * examples(50)))
 def test_deferral_changes_no_order_and_gives_no_false_result(seed: int) -> None:
     Run(seed).play()
+
+
+def test_put_is_cancelled_after_its_queue_was_closed_and_created_again() -> None:
+    run, name, values = Run(0), NAMES[0], [pack_value(1)]
+    run.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+    run.apply(by_leader(OpenSession(bytes(16), 1000, "")))
+    (session,) = run.machine.sessions()
+    operations = [
+        queue.Configure(name, Options(maxsize=1)),
+        queue.Put(name, values, wait=False),
+        queue.Put(name, values, wait=True),
+        queue.Close(name),
+        queue.Get(name, 1, wait=True),
+        queue.Put(name, values, wait=False),
+        Cancel(3),
+    ]
+    commands = [Command(session.id, sequence, 0, one) for sequence, one in enumerate(operations, start=1)]
+    with tuned({"served_per_batch": 0}):
+        run.apply(*commands)
 
 
 @pytest.mark.parametrize(

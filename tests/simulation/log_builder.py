@@ -9,11 +9,13 @@ import msgspec
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
+from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import pack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 from simulator.checks.oracle import Oracle
 
 Falsify = Callable[[Applied], object]
@@ -32,6 +34,11 @@ def entry(*commands: Command[Any], now_ms: int = 0) -> bytes:
     return _encode((now_ms, commands))
 
 
+def raising() -> Command[Any]:
+    """Return the command that raises the cluster version, as a bootstrap does."""
+    return Command(0, 0, 0, RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name))
+
+
 def opening(number: int) -> Command[Any]:
     """Return the command that opens a session."""
     return Command(0, 0, 0, OpenSession(number.to_bytes(16, "big"), 5000, f"c{number}"))
@@ -46,6 +53,7 @@ class Log:
         self.index = 1
         self.sequence = 0
         self.oracle.apply_no_op(1)
+        self.add(raising())
         self.sessions = [self.add(opening(number)).results[0][1] for number in range(sessions)]
 
     def add(

@@ -16,7 +16,6 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
-from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
@@ -25,7 +24,7 @@ from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from tests.simulation.fake_raft_cluster import rejects
-from tests.simulation.log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
+from tests.simulation.log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening, raising
 
 
 def _result(code: int, payload: Any) -> Falsify:
@@ -159,7 +158,6 @@ class TestWrites:
     def test_oracle_knows_the_result_of_a_cancelled_wait(self, wait, cancel) -> None:
         """A large retry gets that result without another log entry."""
         log = Log()
-        log.add(Command(0, 0, 0, RaiseVersion(version=8, release="0.10.0")))
         log.do(1, wait)
         assert log.do(0, wait) == WAITING
         key = log.key
@@ -306,7 +304,7 @@ class TestModel:
 
     def _replicas(self) -> Replicas:
         replicas = Replicas()
-        replicas.apply("a", 0)
+        replicas.apply("a", 0, payload=entry(raising(), opening(1)))
         for number, operation in enumerate(self.MADE, start=1):
             replicas.apply("a", number, payload=entry(Command(1, number, number - 1, operation)))
         return replicas

@@ -43,8 +43,10 @@ def smaller_limit_forgets_permits() -> Iterator[None]:
     """Lowering a limit forgets the permits beyond it. The model agrees, so only the history can show it."""
     change = Limit.change
 
-    def broken(limit: Any, *options: int, keeps_permits: bool) -> None:
-        change(limit, *options, keeps_permits=False)
+    def broken(limit: Any, turns: int, per_us: int, now_us: int) -> None:
+        change(limit, turns, per_us, now_us)
+        limit.empty_us -= limit.overdrawn_until_us - now_us
+        limit.overdrawn_until_us = now_us
 
     with patched(RateLimit, reconfigure=RateLimit.reconfigure_capped), patched(Limit, change=broken):
         yield

@@ -35,6 +35,18 @@ def scheduled_runs_not_deduplicated() -> Iterator[None]:
 
 
 @variant
+def leader_omits_scheduled_runs() -> Iterator[None]:
+    """The leader leaves every third run out of its proposals, so only the history can show it."""
+    make_run = scheduler_module._make_run
+
+    def broken(schedule: Any, due: list[int], *arguments: Any, **options: Any) -> Turn:
+        return make_run(schedule, [due_ms for due_ms in due if due_ms % 3], *arguments, **options)
+
+    with patched(scheduler_module, _make_run=broken):
+        yield
+
+
+@variant
 def schedule_always_writes_its_variable() -> Iterator[None]:
     """A schedule stores its last run in the variable of its name, which nobody asked for."""
     with patched(Schedules, _has_lazy_markers=False):
