@@ -25,10 +25,10 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
 )
 from raftcoord.testing.world.process import SimClock
-from raftcoord.testing.world.programs import use_threads_of
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.negative_results import NegativeResults
 from simulator.client_objects import ClientObjects
+from simulator.programs import use_threads_of
 from simulator.records import Outcome, Record
 from simulator.scenarios.scenario import ClientPlan, Step
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from raftcoord import aio
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseHandle
-from raftcoord.testing.world.programs import Program, SyncAdapter
+from simulator.programs import Program, SyncAdapter
 
 _H = TypeVar("_H", bound=LeaseHandle)
 _T = TypeVar("_T")

@@ -23,7 +23,6 @@ from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, SimClock
-from raftcoord.testing.world.programs import Program, calling_task
 from raftcoord.testing.world.scheduler import Event, Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 from simulator.caller import Caller
@@ -32,6 +31,7 @@ from simulator.checks.oracle import Oracle
 from simulator.client_objects import BelievedGrant, ClientObjects
 from simulator.faults.tokens import token_of
 from simulator.kinds import CALLS
+from simulator.programs import Program, calling_task
 from simulator.records import Outcome, Record
 from simulator.scenarios.scenario import ClientPlan
 

@@ -37,7 +37,8 @@ from raftcoord.runtime.system import sockets as system_sockets
 from raftcoord.runtime.threads import map_in_threads, start_thread
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
 from raftcoord.sync.loop_thread import call
-from raftcoord.testing.world.programs import Program, ProgramThread, current_program
+from raftcoord.testing.world.programs import current_program
+from simulator.programs import Program, ProgramThread
 
 HAS_HTTP: Final = find_spec("prometheus_client") is not None
 UNREACHABLE_ADDRESS: Final = "nowhere:7400"

@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
 from simulator.checked_world import CheckedWorld
 from simulator.faults.deployment import DeploymentWorld
 from simulator.faults.disaster_recovery import RecoveryWorld
+from simulator.faults.failpoints import ALL_FAILPOINTS
 from simulator.faults.lost_tail import LostTailWorld
 from simulator.faults.nemesis import ALL_MOMENTS, FAULTS
 from simulator.kinds import CALLS
@@ -121,9 +121,7 @@ def validate_scenario(scenario: Scenario) -> Scenario:
     unknown = [step.kind for step in steps if step.kind not in CALLS]
     unknown += [fault.kind for fault in scenario.faults if fault.kind not in FAULTS]
     moments = [fault.options["moment"] for fault in scenario.faults if "moment" in fault.options]
-    unknown += [
-        moment for moment in moments if moment not in (*ALL_MOMENTS, *REJOIN_FAILPOINTS, *REPAIR_FAILPOINTS)
-    ]
+    unknown += [moment for moment in moments if moment not in (*ALL_MOMENTS, *ALL_FAILPOINTS)]
     unknown += [
         name for name in scenario.settings.tuning if name not in TUNABLE and name not in REPLICA_LIMITS
     ]

@@ -27,15 +27,12 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord.client.session.send_queue import BUSY_BACKOFF_MAX_S
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
-from raftcoord.testing.raft_checks.probe import (
-    SYNCED_MARK_PATH,
-    answerable_deferred_watches,
-    answerable_subscriptions,
-)
+from raftcoord.testing.raft_checks.probe import SYNCED_MARK_PATH
 from raftcoord.testing.world.violation import Violation
 from simulator.checked_host import CheckedHost
 from simulator.checks import disk
 from simulator.checks.oracle import Oracle
+from simulator.checks.probe import answerable_deferred_watches, answerable_subscriptions
 from simulator.checks.status import check_metrics, status_problems
 from simulator.clients import ClientHost
 from simulator.faults.bit_rot import marked_batch

@@ -17,10 +17,10 @@ import msgspec
 
 from raftcoord.machine import Machine
 from raftcoord.protocol.quota import QuotaState
-from raftcoord.testing.raft_checks.probe import size_of_store, state_of, untracked_deadlines
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
+from simulator.checks.probe import size_of_store, state_of, untracked_deadlines
 from simulator.kinds.queue import learn_item_ids
 from simulator.model.store import compare
 

@@ -32,6 +32,7 @@ from simulator.faults.disaster_recovery import (
     is_voter,
     recover_directory,
 )
+from simulator.faults.failpoints import FAILPOINTS
 
 CHECK_EVERY_S: Final = 0.05
 INIT_ROUNDS_MAX: Final = 3  # faults can spoil the first round, and failpoints the second
@@ -86,7 +87,7 @@ class DeploymentWorld(OutageWorld):
         self._pass(2.0)
         for host in rng.sample(self._hosts, rng.randrange(3)):  # usually hits the bootstrap itself
             crash = partial(host.crash_now, power=True, down_s=rng.random())
-            host.disk.arm("identity_rename", 1, crash, after=rng.random() < 0.5)
+            host.disk.arm(FAILPOINTS["identity_rename"], 1, crash, after=rng.random() < 0.5)
         self._inject_faults(rng)
         for _ in range(INIT_ROUNDS_MAX):
             if not self._created:
@@ -160,7 +161,7 @@ class DeploymentWorld(OutageWorld):
             if other.server and host.name in map(name_of, other.server._engine._replication.connected):
                 self._separate([host], [other])
                 host.crash_now(power=True, down_s=self._rng.random())
-        host.disk.arm("identity_rename", 1, partial(self._interrupt_join, host, restored))
+        host.disk.arm(FAILPOINTS["identity_rename"], 1, partial(self._interrupt_join, host, restored))
 
     def _forget_second_restore(self) -> None:
         """A second restored replica starts late, and is left running. Then other hosts lose their disks."""

@@ -20,9 +20,9 @@ from raftcoord.members.membership import Membership, is_changing
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.members import MemberRequests
-from raftcoord.testing.raft_checks.probe import members_of
 from raftcoord.testing.world.violation import Violation
 from simulator.checked_host import CheckedHost
+from simulator.checks.probe import members_of
 from simulator.faults.mixed_versions import newest_release
 from simulator.scenarios.scenario import Fault
 

@@ -27,7 +27,6 @@ from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.testing.raft_checks.probe import EngineView
 from raftcoord.testing.raft_checks.voters import MEMBERS
 from raftcoord.testing.world.active_faults import ActiveFaults, both_directions
-from raftcoord.testing.world.disk import FAILPOINTS
 from raftcoord.testing.world.hosts import CLIENT_PORT
 from raftcoord.testing.world.network import ConnectionBreak, DnsOutage
 from raftcoord.testing.world.process import Process, SimClock
@@ -35,6 +34,7 @@ from raftcoord.testing.world.violation import Violation
 from simulator.checked_host import CheckedHost
 from simulator.faults.corruption import DiskCorrupter
 from simulator.faults.data_directory import roll_back_directory, start_twin
+from simulator.faults.failpoints import ALL_FAILPOINTS, FAILPOINTS
 from simulator.faults.membership import change_members
 from simulator.faults.mixed_versions import ReleaseFaults
 from simulator.faults.split_brain import bootstrap_second_cluster
@@ -190,7 +190,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self, host: CheckedHost, fault: Fault, moment: str, nth: int, action: Callable[[], None]
     ) -> None:
         if moment not in MESSAGE_MOMENTS:
-            host.disk.arm(moment, nth, action, after=bool(fault.options.get("after")))
+            host.disk.arm(ALL_FAILPOINTS[moment], nth, action, after=bool(fault.options.get("after")))
         else:
             self.trap_message(moment, host, nth, action)
 
@@ -399,7 +399,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
                 self.later(power_ms / 1000, partial(host.crash, power=True, down_s=fault.last_ms / 1000))
             raise OSError(number, os.strerror(number))
 
-        host.disk.arm(fault.options["moment"], int(fault.options.get("nth", 1)), action)
+        host.disk.arm(ALL_FAILPOINTS[fault.options["moment"]], int(fault.options.get("nth", 1)), action)
 
     def fill_disk(self, fault: Fault) -> None:
         host = self._replica(fault.target)

@@ -13,10 +13,10 @@ from typing import Final
 
 from raftcoord import aio
 from raftcoord.admin.admin import Admin
-from raftcoord.testing.world.programs import call_on_thread
 from simulator.caller import Caller
 from simulator.kind import Call
 from simulator.os_patches import run_command
+from simulator.programs import call_on_thread
 from simulator.records import succeeded
 from simulator.scenarios.scenario import Step
 

@@ -24,10 +24,10 @@ from raftcoord.cli.exits import Exit
 from raftcoord.console.api import Api
 from raftcoord.console.viewer import Viewer
 from raftcoord.protocol.errors import NotConnected, OutcomeUnknown
-from raftcoord.testing.world.programs import call_on_thread
 from simulator.caller import Caller
 from simulator.kind import Call
 from simulator.os_patches import UNREACHABLE_ADDRESS, CommandResult, http_get, run_command
+from simulator.programs import call_on_thread
 from simulator.records import succeeded
 from simulator.scenarios.scenario import OPS_PORT, Step
 

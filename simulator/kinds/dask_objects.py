@@ -15,10 +15,10 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 from raftcoord.sync.client import clients_in_use
-from raftcoord.testing.world.programs import call_on_thread
 from simulator.caller import Caller, step_timeout_s
 from simulator.client_objects import numeric_suffix
 from simulator.kind import Call
+from simulator.programs import call_on_thread
 from simulator.records import Outcome, Record, succeeded
 from simulator.scenarios.scenario import Step
 

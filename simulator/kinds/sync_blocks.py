@@ -12,11 +12,11 @@ from typing import Any, Final
 import raftcoord
 from raftcoord.protocol.errors import CallTimeout, NotHolder, RaftcoordError
 from raftcoord.sync.loop_thread import call
-from raftcoord.testing.world.programs import call_on_thread
 from simulator.caller import Caller, step_timeout_s
 from simulator.client_objects import numeric_suffix
 from simulator.kind import Call
 from simulator.kinds.store import ACCOUNTS
+from simulator.programs import call_on_thread
 from simulator.records import Outcome, Record
 from simulator.scenarios.scenario import Step
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
+from simulator.faults.failpoints import REJOIN_FAILPOINTS
 from simulator.scenarios.directed_cache import cached_reads
 from simulator.scenarios.directed_clients import (
     QUICK,

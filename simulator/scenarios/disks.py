@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
 from simulator.faults.damage import IN_PLACE_SHAPES, SHAPES
+from simulator.faults.failpoints import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from simulator.scenarios.directed_clients import QUICK, random_replica
 from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
 

@@ -34,10 +34,10 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel, CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.protocol.versions import THIS_RELEASE
-from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
+from simulator.checks.probe import size_of_store
 from simulator.scenarios.knobs import tuned
 from tests.support.hypothesis_profiles import examples
 from tests.support.machine_harness import by_leader, entry, restored, snapshot

@@ -56,8 +56,8 @@ from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import THIS_RELEASE
-from raftcoord.testing.raft_checks.probe import size_of_store
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
+from simulator.checks.probe import size_of_store
 from simulator.kinds import MODELS
 from simulator.kinds.queue_model import Queues
 from simulator.model.store import Model, OperationResult, Session, Wait, compare, matches_read

@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 from raftcoord.machine import Machine, snapshot
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.errors import Code
-from raftcoord.testing.raft_checks.probe import size_of_store
+from simulator.checks.probe import size_of_store
 from tests.property.machine_actions import (
     FOCUSES,
     OPENED,

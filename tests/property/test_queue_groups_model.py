@@ -31,9 +31,9 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel, Confirm, ExpireSessions, OpenSession, Return
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.protocol.versions import THIS_RELEASE
-from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
+from simulator.checks.probe import size_of_store
 from simulator.kinds.queue_model import Queues
 from simulator.model.store import matches_read
 from simulator.scenarios.knobs import tuned

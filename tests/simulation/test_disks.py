@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from raftcoord.storage.data_directory import DataDirectory
-from raftcoord.testing.world.disk import FAILPOINTS, OPERATION_S, THREAD_START_S
+from raftcoord.testing.world.disk import OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.slowdown import Slowdown
+from simulator.faults.failpoints import FAILPOINTS
 from tests.simulation.process_helpers import finish, pass_time
 from tests.simulation.simulated_host import Host, fill
 
@@ -159,7 +160,7 @@ class TestFailpoints:
         host = Host(sync_s=0)
         seen: set[str] = set()
         for moment in FAILPOINTS:
-            host.host_disk.arm(moment, 1, lambda moment=moment: seen.add(moment))  # type: ignore[misc]
+            host.host_disk.arm(FAILPOINTS[moment], 1, lambda moment=moment: seen.add(moment))  # type: ignore[misc]
         work(host)
         assert seen == expected
 
@@ -176,7 +177,7 @@ class TestFailpoints:
                     one for one in host.store.files.values() if operations[0][0] == "sync" and one.unsynced
                 ]
 
-            host.host_disk.arm(moment, 1, look, after=True)
+            host.host_disk.arm(FAILPOINTS[moment], 1, look, after=True)
             work(host)
             assert [kind for kind, _ in operations] == [FAILPOINTS[moment][0]]
 
@@ -187,13 +188,13 @@ class TestFailpoints:
         host = Host()
         seen: list[int] = []
         journal = host.open_journal()
-        host.host_disk.arm("journal_sync", 3, lambda: seen.append(journal.last_index))
+        host.host_disk.arm(FAILPOINTS["journal_sync"], 3, lambda: seen.append(journal.last_index))
         fill(journal, 1, 8)
         assert seen == [3]
 
     def test_disarming_disk_clears_failpoints_and_capacity_limit(self) -> None:
         host = Host()
-        host.host_disk.arm("journal_write", 1, lambda: pytest.fail("armed"))
+        host.host_disk.arm(FAILPOINTS["journal_write"], 1, lambda: pytest.fail("armed"))
         host.store.capacity_bytes = 0
         host.host_disk.disarm()
         fill(host.open_journal(), 1, 3)
@@ -205,7 +206,7 @@ class TestFailpoints:
         def fail() -> None:
             raise OSError(errno.EIO, "armed")
 
-        host.host_disk.arm("snapshot_rename", 1, fail)
+        host.host_disk.arm(FAILPOINTS["snapshot_rename"], 1, fail)
         with pytest.raises(Exception, match="snapshot failed"):
             host.write_snapshot(store, 5)
         assert store.latest is None
@@ -342,7 +343,7 @@ class TestKilledProcess:
         async def inside() -> None:
             work()
 
-        host.host_disk.arm(moment, 1, die)
+        host.host_disk.arm(FAILPOINTS[moment], 1, die)
         host.process.spawn(inside())
         pass_time(host.scheduler, 1)
         assert not host.process.is_alive, f"{moment} did not occur"

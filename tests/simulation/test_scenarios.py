@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.world.disk import FAILPOINTS
 from simulator.checked_host import config_of, replica_names
+from simulator.faults.failpoints import FAILPOINTS
 from simulator.faults.mixed_versions import RELEASE_FAULTS
 from simulator.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
 from simulator.kinds import CALLS, EXTRA_CALL_MODULES, THEMES

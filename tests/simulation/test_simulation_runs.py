@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from raftcoord.testing.world.disk import FAILPOINTS
 from simulator.checked_world import CheckedWorld
 from simulator.clients import ClientHost
+from simulator.faults.failpoints import FAILPOINTS
 from simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
 from simulator.kinds import CALLS
 from simulator.records import Outcome

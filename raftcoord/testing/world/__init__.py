@@ -4,7 +4,7 @@ The simulated hosts run production code. This package does not depend on its two
 fixture (`raftcoord/testing/chaos`) and raftcoord's own simulation (`simulator/`).
 
     scheduler, process          virtual time; processes with their own event loop and clock
-    threads, loops, programs    threads, their event loops, and synchronous clients
+    threads, loops, programs    threads, their event loops, and each process's client state
     stdlib_patches              simulated time, randomness and threading for unmodified code
     network, connection         TCP between hosts
     link_rules, interception    latency, partitions and man-in-the-middle attacks

@@ -6,7 +6,7 @@ import pytest
 
 from raftcoord import InconsistentMaxLeases, LimitReached, SemaphoreClosed, UnsupportedVersion, aio
 from raftcoord.protocol.operation import HOLDERS_MAX
-from raftcoord.testing.raft_checks.probe import size_of_store
+from simulator.checks.probe import size_of_store
 from tests.support.fake_replica import Peer, unconnected
 from tests.support.machine_replica import harness_at, serve
 
