@@ -5,8 +5,6 @@ import (
 	"time"
 )
 
-// The calls in this file need cluster version 6.
-
 // QueueStatus is the state of a queue. A time is 0 if it does not apply. Queue.Parked counts the parked items.
 type QueueStatus struct {
 	Exists                  bool // false for a queue without items, consumers or options

@@ -5,18 +5,18 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 )
-
-const refusedOnce = "{\"error\": \"bad_request\", \"message\": \"unknown field `once`\", \"applied\": \"no\"}"
 
 // counting returns a client, and its numbers of opened sessions and of requests with an idempotency key.
 func counting(client *Client, f fault) (counted *Client, sessions, keys *atomic.Int32) {
@@ -82,11 +82,9 @@ func TestWritesFallBackToKeysAndReturnToNumbers(t *testing.T) {
 		route, body string
 		status      int
 	}{
-		"old gateway":   {"session/open", `{"error": "not_found", "applied": "no"}`, 404},
-		"old cluster":   {"session/open", `{"error": "upgrade_needed", "applied": "no"}`, 409},
-		"mixed release": {"variable/add", refusedOnce, 400},
-		"proxy 403":     {"session/open", "Forbidden", 403},
-		"proxy 404":     {"session/open", "<html>Not Found</html>", 404},
+		"not_found": {"session/open", `{"error": "not_found", "applied": "no"}`, 404},
+		"proxy 403": {"session/open", "Forbidden", 403},
+		"proxy 404": {"session/open", "<html>Not Found</html>", 404},
 	} {
 		isOld, refusal := true, refusal
 		old, _, keys := counting(client, func(route string, _ *http.Request, send sender) (*http.Response, error) {
@@ -103,9 +101,9 @@ func TestWritesFallBackToKeysAndReturnToNumbers(t *testing.T) {
 	}
 }
 
-func TestWritesDoNotFallBackToKeysAfterARejectedTokenOrAnOutage(t *testing.T) {
+func TestWritesDoNotFallBackToKeysAfterARejectedTokenAnOldClusterOrAnOutage(t *testing.T) {
 	ctx, client := setup(t)
-	for status, code := range map[int]Code{401: ErrUnauthenticated, 503: ErrUnavailable} {
+	for status, code := range map[int]Code{401: ErrUnauthenticated, 409: errUpgradeNeeded, 503: ErrUnavailable} {
 		ctx, cancel := context.WithCancel(ctx)
 		refused, _, keys := counting(client, func(string, *http.Request, sender) (*http.Response, error) {
 			cancel()
@@ -114,22 +112,6 @@ func TestWritesDoNotFallBackToKeysAfterARejectedTokenOrAnOutage(t *testing.T) {
 		failsWith(t, errorOf(refused.Add(ctx, "n", 1)), code)
 		equal(t, keys.Load() == 0 && refused.numbering.keysUntil.IsZero(), true)
 	}
-}
-
-func TestAWriteThatMayHaveAppliedNeverMovesToAKey(t *testing.T) {
-	ctx, client := setup(t)
-	var attempts atomic.Int32
-	mixed, _, keys := counting(client, func(_ string, _ *http.Request, send sender) (*http.Response, error) {
-		switch attempts.Add(1) {
-		case 2:
-			return lose(send())
-		case 3, 4:
-			return respond(400, refusedOnce)
-		}
-		return send()
-	})
-	equal(t, must(mixed.Add(ctx, "n", 1)), 1)
-	equal(t, keys.Load(), 0)
 }
 
 // withHungGateway returns a client whose first gateway never responds.
@@ -311,9 +293,10 @@ func TestALeaseLimitsItsConcurrentWrites(t *testing.T) {
 	succeeds(t, lease.Release())
 }
 
-func TestTheDefaultNameFitsOlderGateways(t *testing.T) {
-	equal(t, defaultName("/bin/shop", 42), "shop-42") // programs rebuild it, to compare it with Leader
-	equal(t, defaultName("/bin/"+strings.Repeat("é", 60), 4194304), strings.Repeat("é", 24)+"-4194304")
+func TestTheDefaultNameIsTheProgramAndItsProcessID(t *testing.T) {
+	config := Config{URLs: []string{"http://127.0.0.1:1"}} // never dialled
+	// Programs rebuild the name, to compare it with Leader.
+	equal(t, must(New(config)).config.Name, fmt.Sprintf("%s-%d", filepath.Base(os.Args[0]), os.Getpid()))
 }
 
 func TestTLSConfigTrustsAPrivateCAAndReusesConnections(t *testing.T) {

@@ -299,7 +299,6 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         if chunks.is_too_large(encoded):
             raise BackendStoreError(f"cannot save group {group_id}: {chunks.too_large_error(encoded)}")
         if chunks.size_of(encoded) > chunks.INLINE_BYTES_MAX:
-            # The stub has no "result", so release 0.3.0 fails instead of restoring an empty group.
             prefix = f"{_GROUP_CHUNKS}{group_id}/"
             encoded = self.encode(self._write_chunks(prefix, encoded, self.expires or None))
         (replaced,) = self.with_retries(lambda: self._read([key]))

@@ -1,8 +1,8 @@
 """Stores a serialized result or message body that exceeds the size limit of one value.
 
 The data is compressed and split into the variables `PREFIX/ID/0`, `PREFIX/ID/1` and so on. Its owner stores a
-stub with a reference to them. Release 0.3.0 ignores the reference, so each stub is also valid by itself: it
-makes the task fail with an explanation, unless only metadata is missing.
+stub with a reference to them. Each stub is also valid by itself, in case its chunks are gone: it makes the
+task fail with an explanation, unless only metadata is missing.
 
 Invariants:
   1. Chunks are written before their reference, under a new id, and never change.
@@ -99,4 +99,4 @@ def write_chunks(client: Client, prefix: str, data: str | bytes, ttl_s: float | 
 
 def unreadable_message(what: str) -> str:
     """Return the error text of a stub."""
-    return f"{what} exceeds 1 MiB: reading it requires raftcoord 0.4.0 or newer, or it has expired"
+    return f"{what} exceeds 1 MiB, and its stored chunks are missing or have expired"

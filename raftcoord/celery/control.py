@@ -1,8 +1,7 @@
 """Rules for the queues and messages of remote control (kombu's pidbox) and of the `rpc://` backend.
 
-Publishers find a worker's command queue through its binding, and kombu decompresses messages itself. Workers
-and callers of all releases therefore understand each other, unless a message is too large even when
-compressed. Its body is then stored in chunks, which release 0.3.0 cannot read.
+Publishers find a worker's command queue through its binding, and kombu decompresses messages itself. A
+message that is too large even when compressed has its body stored in chunks.
 """
 
 from __future__ import annotations

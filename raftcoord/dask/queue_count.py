@@ -7,8 +7,8 @@ Invariants:
   1. The count may be too high, which keeps the items, but it includes every counted handle that is alive.
   2. A queue is removed only under its lock. A new handle first counts itself, and then waits for that lock.
      Either the closing handle sees the new handle, or the new handle starts after the removal.
-  3. Some handles are not counted: those of `raftcoord.dask.Queue` and release 0.7.0, and those that the store
-     rejects. If the first counted handle finds items, it stays counted on behalf of such handles.
+  3. Some handles are not counted: those of `raftcoord.dask.Queue`, and those that the store rejects.
+     If the first counted handle finds items, it stays counted on behalf of such handles.
   4. The fraction `LEFT_OPEN` replaces the shares of an earlier scheduler's handles that were never closed.
      Only a program that owns its scheduler may discard it: by a reset, or if the queue is empty. For all
      others it counts as a handle, because 0.9.x also stored it when a long-lived scheduler restarted.

@@ -1,4 +1,4 @@
-"""Pickles of release 0.1.0 name this module."""
+"""Stored pickles of release 0.1.0 name this module."""
 
 from raftcoord.dask.leases import Semaphore
 

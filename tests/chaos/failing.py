@@ -41,9 +41,9 @@ def test_correct_worker_passes(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(lambda: Variable("n").set(1), kinds=["kill"])
 
 
-def test_records_its_seed(raftcoord_accidents: Any) -> None:
+def test_records_its_seed(raftcoord_chaos: Any) -> None:
     with open(os.environ["SEEDS"], "a") as file:
-        print(raftcoord_accidents.seed, file=file)
+        print(raftcoord_chaos.seed, file=file)
 
 
 @pytest.mark.raftcoord_seeds(1)

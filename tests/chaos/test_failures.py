@@ -61,12 +61,12 @@ def test_random_chaos_seeds_inject_faults_even_into_short_test() -> None:
     assert int(found[1]) > 12
 
 
-def test_legacy_chaos_fixture_name_replays_seed_in_one_run(
+def test_chaos_replays_seed_once_after_the_fault_free_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEDS", str(tmp_path / "seeds"))
     fail("test_records_its_seed", "--raftcoord-seed", "17", code=0)
-    assert (tmp_path / "seeds").read_text() == "17\n"
+    assert (tmp_path / "seeds").read_text().split()[1:] == ["17"]
 
 
 def test_abridged_chaos_trace_keeps_first_events() -> None:

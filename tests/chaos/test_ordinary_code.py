@@ -239,11 +239,11 @@ def test_chaos_cause_rejects_target_that_is_not_worker(raftcoord_chaos: Any) -> 
         raftcoord_chaos.run(lambda: None)
 
 
-def test_chaos_cause_accepts_legacy_fault_names_and_public_operation_names(raftcoord_accidents: Any) -> None:
+def test_chaos_cause_accepts_public_operation_names(raftcoord_chaos: Any) -> None:
     Queue("orders").put(7)
-    raftcoord_accidents.cause("stand still", after="queue 'orders': claim → 7", lasts="3s")
+    raftcoord_chaos.cause("pause", after="queue 'orders': claim → 7", lasts="3s")
     start_s = time.monotonic()
-    raftcoord_accidents.run(lambda: Queue("orders").claim().ack(), kinds=())
+    raftcoord_chaos.run(lambda: Queue("orders").claim().ack(), kinds=())
     assert time.monotonic() - start_s > 3
 
 

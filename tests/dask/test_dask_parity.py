@@ -239,7 +239,7 @@ def test_handle_count_survives_scheduler(redirect):
 
 def test_close_keeps_items_of_uncounted_handles(redirect):
     with redirect():
-        uncounted = ours.Queue("x")  # like a redirected handle of release 0.7.0
+        uncounted = ours.Queue("x")
         uncounted.put(1)
         Queue("x").close()
         assert uncounted.qsize() == 1
@@ -373,20 +373,13 @@ def test_values_lost_with_scheduler_raise_and_do_not_block_queue(redirect, caplo
 
 
 @pytest.mark.parametrize(
-    ("typed", "expected", "old"),
-    [
-        ("11_2", "11_2", "112"),
-        ("0x10", "0x10", "16"),
-        ("17", "17", None),
-        ("1.10", "1.10", None),
-        ("'7'", "7", None),
-    ],
+    ("typed", "expected"), [("11_2", "11_2"), ("0x10", "0x10"), ("17", "17"), ("1.10", "1.10"), ("'7'", "7")]
 )
-def test_namespace_variable_is_used_as_typed(typed, expected, old, monkeypatch, caplog):
+def test_namespace_variable_is_used_as_typed(typed, expected, monkeypatch, caplog):
     monkeypatch.setenv("DASK_RAFTCOORD__NAMESPACE", typed)
     with dask.config.set({"raftcoord.namespace": dask.config.collect_env()["raftcoord"]["namespace"]}):
         assert [ours.Lock()._namespace for _ in range(2)] == [expected] * 2
-    assert [f"NAMESPACE={old}" in text for text in caplog.messages] == [True] * bool(old)
+    assert not caplog.messages
 
 
 def test_number_in_yaml_and_unknown_key_warn(refused_address, monkeypatch, caplog):

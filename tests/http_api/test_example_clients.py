@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Admin, Client, Election, LocalCluster, Lock, Queue, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
 from tests.support.gateway_process import TIMEOUT_S, GatewayProcess
@@ -331,38 +330,3 @@ def test_compose_http_gateway_serves_requests_and_passes_health_check(cluster, t
         assert runner == ["CMD-SHELL"]
         check = script.replace(":7403/", f":{gateway.port}/").replace("python3", '"$0"')
         assert subprocess.run(["sh", "-c", check, sys.executable]).returncode == 0
-
-
-# The URLs' paths stand for the gateways behind a balancer, so that the program can roll one back.
-ROLLBACK_JS = """
-import os from "node:os";
-import { syncBuiltinESMExports } from "node:module";
-import { Client } from "raftcoord";
-os.hostname = () => "checkout-worker-7d9f8b6c5d-x2k4p";
-syncBuiltinESMExports();
-const [recent, old] = process.env.RAFTCOORD_HTTP_URLS.split(",");
-let gateways = [recent, recent];
-async function logged(url, init) {
-  const [, index, route] = url.match(/(\\d)\\/v1\\/(.+)/);
-  const response = await fetch(`${gateways[index]}/v1/${route}`, init);
-  if (route === "variable/add") console.log(JSON.parse(init.body).once ? "once" : "key", response.status);
-  return response;
-}
-const options = { urls: [`${recent}/0`, `${recent}/1`], fetch: logged };
-const client = new Client(options);
-for (gateways of [[recent, recent], [old, recent], [old, old]]) await client.variable("rollback").add();
-await new Client(options).variable("rollback").add();
-await client.lock("rollback").run((lease) => lease.transaction({ add: [{ name: "rollback", delta: 1 }] }));
-"""
-
-
-@pytest.mark.skipif(not is_in_git_history("0.5.0"), reason="needs the full Git history")
-def test_typescript_client_keeps_writing_while_gateways_roll_back(project, cluster, gateway, start, tmp_path):
-    (project / "rollback.mjs").write_text(ROLLBACK_JS)
-    environment = {"PYTHONPATH": str(unpack("0.5.0", tmp_path)), "PYTHONSAFEPATH": "1"}
-    with GatewayProcess(cluster.address, environment=environment) as old:
-        node = start(f"{gateway.url},{old.url}", "node", project / "rollback.mjs")
-        attempts = node.communicate(timeout=TIMEOUT_S)[0].splitlines()
-    assert node.returncode == 0
-    assert attempts == ["once 200", "once 400", "once 200", "once 400", "once 400", "key 200", "key 200"]
-    assert Variable("rollback").get() == 5

@@ -318,12 +318,7 @@ import raftcoord.testing.pytest_plugin
 print(*sorted(set(sys.modules) - before))
 """
     loaded = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
-    # The `chaos` package defines the fixture's former name. None of its modules may be loaded.
-    assert loaded.split() == [
-        "raftcoord.testing",
-        "raftcoord.testing.chaos",
-        "raftcoord.testing.pytest_plugin",
-    ]
+    assert loaded.split() == ["raftcoord.testing", "raftcoord.testing.pytest_plugin"]
 
 
 @pytest.mark.parametrize(

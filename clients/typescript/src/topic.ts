@@ -1,4 +1,3 @@
-import { hasCode } from "./errors.js";
 import type { Abortable } from "./signals.js";
 import { type Body, POLL_MS, toFields, type Transport } from "./transport.js";
 
@@ -28,9 +27,7 @@ export class Topic<T> {
   /** Publishes a message, and returns its offset. */
   async publish(value: T, options: Retention & Abortable = {}): Promise<number> {
     const message = publishFields({ ...options, name: this.name, value });
-    const send = ([body = message]: Body[]) =>
-      this.transport.write<{ offset: number }>("topic/publish", body, options.signal);
-    return (await keepingOmittedLimits([message], send)).offset;
+    return (await this.transport.write<{ offset: number }>("topic/publish", message, options.signal)).offset;
   }
 
   /**
@@ -62,28 +59,8 @@ export class Topic<T> {
 
 export function publishFields(message: { name: string; value: unknown } & Retention): Body {
   const limit = message.retentionCount ?? message.retentionBytes ?? message.retentionAgeMs;
-  return { ...toFields(message), keep_retention: limit === undefined };
-}
-
-/**
- * Calls `send` with null for the limits that a message omits beside the limits that it sets. Gateways before
- * 0.6.0 and clusters before version 6 refuse null, and can only reset those limits to their defaults.
- */
-export async function keepingOmittedLimits<T>(
-  messages: Body[],
-  send: (messages: Body[]) => Promise<T>,
-): Promise<T> {
-  if (messages.every((message) => message.keep_retention)) return send(messages);
-  const withNulls = (message: Body) => ({
-    ...message,
-    retention_count: message.retention_count ?? null,
-    retention_bytes: message.retention_bytes ?? null,
-    retention_age_ms: message.retention_age_ms ?? null,
-  });
-  try {
-    return await send(messages.map(withNulls));
-  } catch (error) {
-    if (!hasCode(error, "bad_request", "upgrade_needed") || error.applied !== "no") throw error;
-    return send(messages);
-  }
+  if (limit === undefined) return { ...toFields(message), keep_retention: true };
+  // Null keeps a limit, whereas the gateway resets an omitted limit to its default.
+  const { retentionCount = null, retentionBytes = null, retentionAgeMs = null } = message;
+  return toFields({ ...message, retentionCount, retentionBytes, retentionAgeMs });
 }

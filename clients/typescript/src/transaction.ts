@@ -1,5 +1,5 @@
 import type { PutOptions } from "./queue.js";
-import { keepingOmittedLimits, publishFields, type Retention } from "./topic.js";
+import { publishFields, type Retention } from "./topic.js";
 import { type Body, toFields } from "./transport.js";
 import type { SetOptions } from "./variable.js";
 
@@ -32,10 +32,9 @@ export async function commit(
     set: changes.set?.map(toFields),
     add: changes.add?.map(toFields),
     put: changes.put?.map(toFields),
+    publish: changes.publish?.map(publishFields),
   };
-  const result = await keepingOmittedLimits(changes.publish?.map(publishFields) ?? [], (publish) =>
-    write({ ...body, publish }),
-  );
+  const result = await write(body);
   return {
     set: result.set,
     add: result.add,

@@ -251,25 +251,16 @@ test("a claim is renewed while its ack gets no response", async (t) => {
   assert.deepEqual(routes(), ["queue/claim", "claim/ack", "lease/renew"]);
 });
 
-for (const [host, start, end] of [
-  ["db1", "db1:", ""],
-  ["checkout-worker-7d9f8b6c5d-x2k4p", "checkout-worker", "~-x2k4p"],
-  ["ip-10-0-1-23.eu-central-1.compute.internal", "ip-10-0-1-23:", ""],
-] as const) {
-  test(`the default name on ${host} fits every gateway`, async (t) => {
-    const hostname = t.mock.method(os, "hostname", () => host);
-    syncBuiltinESMExports();
-    const { client, requests } = await serve(t, refuse("held"));
-    hostname.mock.restore();
-    syncBuiltinESMExports();
-    await client.lock("a").tryAcquire();
-    const holder = String(requests[0]?.body.holder);
-    assert.ok(
-      holder.length <= 32 && holder.startsWith(start) && holder.endsWith(`${end}:${process.pid}`),
-      holder,
-    );
-  });
-}
+test("the default name is the whole hostname and the process id", async (t) => {
+  const host = "checkout-worker-7d9f8b6c5d-x2k4p.eu-central-1.compute.internal";
+  const hostname = t.mock.method(os, "hostname", () => host);
+  syncBuiltinESMExports();
+  const { client, requests } = await serve(t, refuse("held"));
+  hostname.mock.restore();
+  syncBuiltinESMExports();
+  await client.lock("a").tryAcquire();
+  assert.equal(requests[0]?.body.holder, `${host}:${process.pid}`);
+});
 
 for (const [name, call] of Object.entries({
   read: (client: Client, signal: AbortSignal) => client.variable("a").get({ signal }),

@@ -39,7 +39,7 @@ export function held() {
   return { step, respond: (reply: Step) => responses.splice(0).forEach(reply) };
 }
 
-/** Like `serveAll`, but refuses `session/open` as an old gateway does, so that writes use keys. */
+/** Like `serveAll`, but refuses `session/open` as a proxy may, so that writes use keys. */
 export async function serve(t: TestContext, ...steps: Step[]) {
   return start(t, steps, "session/open");
 }

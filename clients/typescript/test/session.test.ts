@@ -5,7 +5,6 @@ import { Client } from "../src/index.js";
 import { after, drop, hang, ok, pauses, refuse, serveAll } from "./scripted-server.js";
 
 const opened = (session: string) => ok({ session, ttl_ms: 60_000 });
-const tooOld = refuse("bad_request", "no", "invalid request body: Object contains unknown field `once`");
 
 /** What identifies each request: "open", its `once`, or "key". */
 function identities({ requests }: Awaited<ReturnType<typeof serveAll>>) {
@@ -61,34 +60,26 @@ test("writes that wait for a session in an outage fail together", async (t) => {
   assert.deepEqual(identities(server), ["open"]);
 });
 
-for (const code of ["not_found", "upgrade_needed"]) {
-  test(`after ${code}, writes use keys for 10 s`, async (t) => {
-    const server = await serveAll(t, refuse(code), ok(), after(pauses(t)(10_000), ok()), opened("S"), ok());
-    for (let count = 0; count < 3; count++) await server.client.variable("a").add();
-    assert.deepEqual(identities(server), ["open", "key", "key", "open", "S.1.0"]);
-  });
-}
-
-test("a write that an old gateway refuses goes to the next gateway with its number", async (t) => {
-  const [old, recent] = [await serveAll(t, opened("S"), tooOld), await serveAll(t, ok(), ok())];
-  const variable = new Client({ urls: [old.url, recent.url] }).variable("a");
-  await variable.add();
-  await variable.add();
-  assert.deepEqual(identities(recent), ["S.1.0", "S.2.1"]);
+test("after not_found, writes use keys for 10 s", async (t) => {
+  const server = await serveAll(
+    t,
+    refuse("not_found"),
+    ok(),
+    after(pauses(t)(10_000), ok()),
+    opened("S"),
+    ok(),
+  );
+  for (let count = 0; count < 3; count++) await server.client.variable("a").add();
+  assert.deepEqual(identities(server), ["open", "key", "key", "open", "S.1.0"]);
 });
 
-test("a write that only old gateways have seen switches to a key", async (t) => {
-  const server = await serveAll(t, opened("S"), tooOld, ok(), ok());
+test("a cluster that needs an upgrade fails the write with the remedy, and no key is tried", async (t) => {
+  const refusal = refuse("upgrade_needed", "no", "run `raftcoord upgrade`");
+  const server = await serveAll(t, refusal, opened("S"), ok());
+  const expected = { code: "upgrade_needed", applied: "no", message: /raftcoord upgrade/ };
+  await assert.rejects(server.client.variable("a").add(), expected);
   await server.client.variable("a").add();
-  await server.client.variable("a").add();
-  assert.deepEqual(identities(server), ["open", "S.1.0", "key", "key"]);
-});
-
-test("a write that may have taken effect never switches to a key", async (t) => {
-  const server = await serveAll(t, opened("S"), drop, tooOld, after(pauses(t)(41_000), tooOld), ok());
-  await assert.rejects(server.client.variable("a").add(), { code: "unavailable", applied: "unknown" });
-  await server.client.variable("a").add();
-  assert.deepEqual(identities(server), ["open", "S.1.0", "S.1.0", "S.1.0", "key"]);
+  assert.deepEqual(identities(server), ["open", "open", "S.1.0"]);
 });
 
 test("a write whose session is lost has an unknown outcome, and the next write opens another", async (t) => {

@@ -18,7 +18,3 @@ A *worker* is one of the application's functions, running as a simulated process
     audit                  warns about a test that passes without testing anything
     report                 the trace of a run
 """
-
-from typing import Final
-
-FORMER_FIXTURE_NAME: Final = "raftcoord_accidents"

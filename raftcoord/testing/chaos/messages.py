@@ -6,11 +6,9 @@ to each with an `Outcome`.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-
-from raftcoord.testing.chaos import FORMER_FIXTURE_NAME
 
 REPLICAS: Final = ("r1", "r2", "r3")  # host names
 # Outcome kinds for a test that did not run to completion:
@@ -28,11 +26,6 @@ class InterpreterSpec(msgspec.Struct):
 
     arguments: list[str]
     test: str
-
-
-def uses_former_name(item: Any) -> bool:
-    """Whether a test uses the fixture's former name, whose seeds behave as in releases up to 0.3.0."""
-    return FORMER_FIXTURE_NAME in item.fixturenames
 
 
 class Task(msgspec.Struct):

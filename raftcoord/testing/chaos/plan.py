@@ -33,18 +33,6 @@ REPLICA_FAULTS: Final = {
     "slow_disk": 1,
 }
 KINDS: Final = WORKER_FAULTS | REPLICA_FAULTS
-# The names that releases up to 0.3.0 use.
-KIND_ALIASES: Final = {
-    "stand still": "pause",
-    "cut off": "partition",
-    "restart all": "kill_all",
-    "crash": "leader_crash",
-    "power failure": "leader_power_loss",
-    "all lose power": "cluster_power_loss",
-    "split": "leader_partition",
-    "slow network": "slow_network",
-    "slow disk": "slow_disk",
-}
 DELAYS_S: Final = (0.001, 1.0)  # some faults are delayed, to hit the worker while it works
 DELAY_PROBABILITY: Final = 0.4
 OUTAGE_S: Final = (0.1, 3.0)  # the range of durations for replica and network faults

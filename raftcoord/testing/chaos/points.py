@@ -7,7 +7,7 @@ after each table access, when it sleeps, and before it calls a mock. Code betwee
 Invariants:
   1. Points are numbered in order of first appearance. A run equals the fault-free run until its fault is
      injected, so the seed and the number identify a point without the recording.
-  2. SQLite commits are numbered separately, so that the numbers recorded with earlier releases stay valid.
+  2. SQLite commits are numbered separately, and have their own limit on the number of points.
 """
 
 from __future__ import annotations

@@ -29,7 +29,6 @@ from raftcoord.testing.chaos.messages import (
     InterpreterSpec,
     Outcome,
     Task,
-    uses_former_name,
 )
 from raftcoord.testing.chaos.points import NO_FAULT
 from raftcoord.testing.chaos.report import TimelineEvent, abridge
@@ -131,7 +130,6 @@ class Search:
         self._warnings: dict[str, Task] = {}  # with the first run that had each
         self._doubts: list[str] | None = None  # those that every run has had
         self._is_replay = len(tasks) == 1 and tasks[0] is not FAULT_FREE  # a search may have no seeds
-        self._scales_plans = not uses_former_name(item)
         self._responses: list[list[int]] = []  # of the fault-free run
         self._interpreters = [Interpreter(item) for _ in range(1 if self._is_replay else available_cores())]
         self._started: list[Interpreter] = []  # in task order, with the interpreter that got each task
@@ -141,7 +139,7 @@ class Search:
     def run(self) -> None:
         """Run tasks until one fails or all have passed. A failure is stored in `failed`."""
         try:
-            if self._is_replay and self._scales_plans and not self._tasks[0].fault:
+            if self._is_replay and not self._tasks[0].fault:
                 self._responses = self._interpreters[0].run(FAULT_FREE).responses
             self._run_next(self._interpreters[0])  # alone, because it may add tasks
             with ThreadPoolExecutor(len(self._interpreters)) as pool:
@@ -198,7 +196,7 @@ class Search:
             if task.fault == NO_FAULT and not self._is_replay:
                 self._tasks.extendleft(Task(task.seed, fault=fault) for fault in reversed(outcome.candidates))
                 self._total += len(outcome.candidates)
-                self._responses = outcome.responses if self._scales_plans else []
+                self._responses = outcome.responses
             self._note_warnings(task, outcome)
             self._passed += 1
             self._faults += outcome.fault_count
