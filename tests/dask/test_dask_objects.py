@@ -138,19 +138,6 @@ def test_dask_variable_set_takes_one_request(
     monkeypatch.setattr(aio.Client, "request", recording_request)
     Variable(name).set(0)
     assert calls == [variables.Swap]
-    calls.clear()
-    monkeypatch.setattr(aio.Client, "cluster_version", 6)  # which needs a cached revision
-    Variable(name).set(0)
-    assert calls == [variables.Get, variables.CompareAndSet]
-    calls.clear()
-    for value in range(3):
-        Variable(name).set(value)  # a new handle each time, as in Dask tasks
-    assert calls == [variables.CompareAndSet] * 3
-    Variable(name).delete()
-    calls.clear()
-    Variable(name).set(3)
-    assert calls == [variables.CompareAndSet]
-    assert Variable(name).get() == 3
 
 
 def test_concurrent_dask_variable_sets_return_each_replaced_future_once(client: Client, name: str) -> None:
@@ -158,7 +145,7 @@ def test_concurrent_dask_variable_sets_return_each_replaced_future_once(client: 
     values = [value for record in records for value in (record, RECORD_MARKER)]  # a lookalike is no record
 
     async def set_all(variable: Any) -> list[Record | None]:
-        return await asyncio.gather(*(variable.swap(encode(value), None, 60) for value in values))
+        return await asyncio.gather(*(variable.swap(encode(value), 60) for value in values))
 
     variable = Variable(name)
     variable.set(0)

@@ -1,29 +1,19 @@
-"""Queue groups over HTTP, also through a gateway or in a cluster that predates them."""
+"""Queue groups over HTTP, also in a cluster whose version has none."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
-from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Queue
+from raftcoord.protocol.versions import OLDEST_SERVED_VERSION
 from tests.support.gateway_process import GatewayProcess
+from tests.support.old_cluster import cluster_at
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
 HOUR_MS = 3_600_000
 LONG = {"ttl_ms": 600_000}
-BEFORE_GROUPS = "0.15.0"
-SERVE = """
-import sys, raftcoord
-
-with raftcoord.LocalCluster(1) as cluster:
-    print(cluster.address, flush=True)
-    sys.stdin.read()
-"""
 
 
 @pytest.fixture
@@ -114,13 +104,6 @@ def test_http_refuses_an_invalid_group(gateway, call, name, group):
     assert (reply.error, call("size")) == ((400, "bad_request", "no"), {"size": 0})
 
 
-@pytest.fixture(scope="module")
-def old_environment(tmp_path_factory):
-    if not is_in_git_history(BEFORE_GROUPS):
-        pytest.skip("needs the full Git history")
-    return {"PYTHONPATH": str(unpack(BEFORE_GROUPS, tmp_path_factory.mktemp("old"))), "PYTHONSAFEPATH": "1"}
-
-
 def writes_with_groups(name):
     plain = {"name": name, "value": 1}
     put = {**plain, "group": "7"}
@@ -128,28 +111,8 @@ def writes_with_groups(name):
     return [("queue/put", put), ("transaction", {"put": [plain, put]}), ("queue/configure", configure)]
 
 
-def test_http_older_gateway_refuses_groups_and_delivers_them(cluster, old_environment, call, name):
-    with GatewayProcess(cluster.address, environment=old_environment) as old:
-        for route, body in writes_with_groups(name):
-            assert old.post(route, body).error == (400, "bad_request", "no"), route
-        assert not call("status")["exists"]
-        for value in (1, 2):
-            call("put", value=value, group="7")
-        headers = old.ok("queue/claim", {"name": name, **LONG})["headers"]
-        assert headers == {"raftcoord-group": "7"}
-        assert old.post("queue/claim", {"name": name}).error[1] == "empty"
-        old.ok("queue/put", {"name": name, "value": 3, "headers": headers})
-        assert "group" not in call("claim", **LONG)
-
-
-def test_http_older_replica_refuses_groups_on_every_write_path(old_environment, monkeypatch, name):
-    with monkeypatch.context() as patch:
-        for variable, value in old_environment.items():
-            patch.setenv(variable, value)
-        replica = subprocess.Popen(
-            [sys.executable, "-c", SERVE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
-    with replica, GatewayProcess(replica.stdout.readline().strip()) as gateway:
+def test_http_cluster_version_8_refuses_groups_on_every_write_path(tmp_path, name):
+    with cluster_at(8, tmp_path) as address, GatewayProcess(address) as gateway:
         session = gateway.ok("session/open", {})["session"]
         lease = gateway.ok("lock/acquire", {"name": name, **LONG})["lease"]
         replies = []
@@ -166,3 +129,11 @@ def test_http_older_replica_refuses_groups_on_every_write_path(old_environment, 
         assert not gateway.ok("queue/status", {"name": name})["exists"]
         gateway.ok("queue/put", {"name": name, "value": 1, "once": f"{session}.9.8"})
         gateway.ok("lease/release", {"lease": lease})
+
+
+def test_http_gateway_names_the_upgrade_below_the_oldest_served_version(tmp_path, name):
+    with cluster_at(OLDEST_SERVED_VERSION - 1, tmp_path) as address, GatewayProcess(address) as gateway:
+        for route, body in ("session/open", {}), ("variable/get", {"name": name}), *writes_with_groups(name):
+            reply = gateway.post(route, body)
+            assert reply.error == (409, "upgrade_needed", "no"), route
+            assert "`raftcoord upgrade`" in reply.body["message"]

@@ -149,20 +149,13 @@ def test_finished_http_claim_retains_no_copy_of_item(cluster, gateway, client, n
     assert cluster.status(0)["store_bytes"] < before_bytes + 100_000
 
 
-def test_idempotency_key_outlasts_low_session_ttl_limit_or_is_refused(name):
+def test_idempotency_key_outlasts_low_session_ttl_limit(name):
     limits = {"session_ttl_ms_max": 1000, "session_ttl_ms_default": 1000, "session_ttl_ms_min": 1000}
     with LocalCluster(1, limits=limits) as cluster, GatewayProcess(cluster.address) as gateway:
         first = gateway.ok("variable/add", {"name": name}, key=name)
         for _ in range(2):  # the second acquire succeeds once a younger session has expired
             assert eventually(lambda: gateway.post("lock/acquire", {"name": name}).status == 200)
         assert gateway.ok("variable/add", {"name": name}, key=name) == first
-        with GatewayProcess(cluster.address, constants={"DETACH_SINCE": 99}) as older:
-            assert older.post("variable/add", {"name": name}, key="new").error == (
-                409,
-                "upgrade_needed",
-                "no",
-            )
-            assert eventually(lambda: older.post("variable/get", {"name": name}).body == first)
 
 
 def test_item_for_disconnected_http_caller_counts_no_delivery(gateway, client, name):
@@ -241,22 +234,3 @@ def test_gateway_reuses_connections_to_leader(cluster, name):
         for _ in range(10):
             use_every_kind_of_session(gateway, name)
         assert len(accepted) < 10  # without reuse, 90
-
-
-def test_gateway_without_detach_connects_per_call_and_caps_sessions(cluster, name):
-    older = {"DETACH_SINCE": 99, "RETAINED_SESSIONS_MAX": 4}
-    with (
-        counting_relay(cluster.address) as (address, accepted),
-        GatewayProcess(address, constants=older) as gateway,
-    ):
-        use_every_kind_of_session(gateway, name)
-        assert len(accepted) >= 10
-        gateway.ok("queue/put", {"name": name, "value": 1}, key="fourth")
-        assert gateway.post("queue/put", {"name": name, "value": 1}, key="fifth").error == (
-            429,
-            "limit_reached",
-            "no",
-        )
-        lease = {"lease": gateway.ok("queue/claim", {"name": name})["lease"]}
-        gateway.ok("claim/ack", lease)
-        assert gateway.post("claim/ack", lease).error == (410, "lease_lost", "unknown")

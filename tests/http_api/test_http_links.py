@@ -12,7 +12,6 @@ from raftcoord.http_api.capacity import Capacity
 from raftcoord.http_api.links import DETACH_ID, SILENT_TICKS_MAX, Link, LinkPool
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
-from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.runtime import Runtime
 
 pytestmark = pytest.mark.slow
@@ -25,7 +24,7 @@ def connection():
 
 
 def pool():
-    core = mock.Mock(cluster_version=DETACH_SINCE, is_closing=True)
+    core = mock.Mock(is_closing=True)
     return LinkPool(core, mock.Mock(), Runtime(), Capacity())
 
 

@@ -97,11 +97,6 @@ def test_write_in_an_unknown_session_has_no_effect(gateway, session, name, chang
     assert gateway.ok("variable/get", {"name": name})["revision"] == 0
 
 
-def test_session_open_needs_cluster_version_6(cluster):
-    with GatewayProcess(cluster.address, constants={"RELAY_SINCE": 99}) as gateway:
-        assert gateway.post("session/open", {}).error == (409, "upgrade_needed", "no")
-
-
 def test_numbered_writes_count_exactly_through_a_failover_in_one_session():
     with LocalCluster(3) as cluster, GatewayProcess(cluster.address) as gateway:
         session, leader = gateway.ok("session/open", {})["session"], cluster.leader()

@@ -5,9 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import Queue
-from raftcoord.http_api.errors import ApiError
-from raftcoord.http_api.routes.queue_control import ClaimExtend, QueuePause, QueueStatus
-from raftcoord.protocol.errors import Code
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -162,11 +159,3 @@ def test_http_refuses_every_call_under_a_revoked_claim(gateway, second_gateway, 
     (listed,) = call("claimed")["items"]
     assert (listed["deliveries"], listed["last_failure"]["cause"]) == (2, cause)
     gateway.ok("claim/ack", {"lease": again["lease"]})
-
-
-@pytest.mark.parametrize("code", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])
-@pytest.mark.parametrize("request_body", [QueueStatus("a"), QueuePause("a"), ClaimExtend("a")])
-def test_http_queue_control_names_the_cluster_version_that_it_needs(request_body, code):
-    with pytest.raises(ApiError, match="upgrade_needed") as raised:
-        request_body.respond(code, "unknown operation 58: not supported by this release")
-    assert raised.value.body.message.startswith(f"`{request_body.path}` needs cluster version 6")

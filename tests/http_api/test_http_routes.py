@@ -11,11 +11,7 @@ import pytest
 from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
 from raftcoord.http_api import json_values
-from raftcoord.http_api.errors import ApiError
 from raftcoord.http_api.routes import ROUTES
-from raftcoord.http_api.routes.topics import TopicPublish
-from raftcoord.http_api.routes.transactions import Transaction
-from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 from tests.support.waiting import eventually
 
@@ -357,12 +353,3 @@ def test_http_keep_retention_sets_limits_only_for_new_topic(gateway, client, nam
     assert publish(6, retention_count=1) == [6]
     assert publish(7, retention_count=None, retention_age_ms=3_600_000) == [7]
     assert publish(8) == [7, 8]
-
-
-@pytest.mark.parametrize("code", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])
-def test_http_keep_retention_reports_upgrade_needed_on_older_cluster(code):
-    publish = TopicPublish("news", 1, keep_retention=True)
-    for call in (publish, Transaction(publish=[publish])):
-        with pytest.raises(ApiError, match="upgrade_needed") as raised:
-            call.respond(code, "unknown operation 132: not supported by this release")
-        assert raised.value.body.message.startswith("`keep_retention` needs cluster version 5: upgrade")

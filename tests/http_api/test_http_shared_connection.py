@@ -32,7 +32,6 @@ async def connected(cluster):
     client = TokenClient("", KnownReplicas([cluster.address]), Runtime(), Capacity(), lambda *_: None)
     try:
         await client.core.connect(60)
-        assert client.pool.can_relay
         yield client
     finally:
         await client.close()

@@ -12,7 +12,7 @@ from celery import Celery, chord, group, signals, signature, states
 from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.schedules import schedule
 
-from raftcoord import Queue, aio
+from raftcoord import Queue
 from raftcoord.celery import pipeline
 from raftcoord.celery.messages import decode_message
 from tests.support.celery_apps import app_at, beat_of, worker_of
@@ -305,13 +305,6 @@ def test_celery_revoke_of_delayed_task_respects_destination(shop, tmp_path):
         queue_of(shop).resume()
         assert eventually(lambda: len(runs_in(tmp_path)) == 2)
     assert sorted(runs_in(tmp_path)) == ["other@test", "revoked:w@test:False"]
-
-
-def test_celery_revoke_leaves_delayed_task_before_cluster_version_6(shop, monkeypatch):
-    monkeypatch.setattr(aio.Client, "cluster_version", 5)
-    monkeypatch.setattr(aio.Queue, "cancel", None)
-    shop.tasks["do"].apply_async(["a"], countdown=3600).revoke()
-    assert [item.key for item in queue_of(shop).items()] == [None]
 
 
 def test_paused_celery_queue_keeps_its_tasks_while_other_queues_run(shop, tmp_path):

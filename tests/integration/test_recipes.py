@@ -1,20 +1,17 @@
-"""Elections, `Queue.join` and legacy schedules on a real replica."""
+"""Elections and `Queue.join` on a real replica."""
 
 from __future__ import annotations
 
 import asyncio
 import queue
-import time
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import raftcoord
 import raftcoord.aio
-from raftcoord import CallTimeout, Client, Election, Queue, Schedule, Variable
+from raftcoord import CallTimeout, Client, Election
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.objects.schedule import compat_handle
 from tests.integration.both_apis import both_apis, done, play
 
 
@@ -57,21 +54,3 @@ def test_queue_join_returns_only_after_all_claims_are_acked(cluster: LocalCluste
         assert await done(jobs.get_nowait()) == 2
 
     play(cluster, api, scenario)
-
-
-def test_legacy_schedule_runner_with_skewed_clock_enqueues_nothing(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    jobs = Queue("by the clock", client=client)
-    schedule = Schedule("by the clock", jobs, every="1h", client=client)._aio
-    plan = schedule._require_plan("run")
-    runner = compat_handle.LegacyRunner(schedule, plan.times, plan.queue, plan.definition)
-    last_ms = Variable[int]("by the clock", client=client)
-    for off_s in (-120, 120, 0):
-        clock = SimpleNamespace(time=lambda off_s=off_s: time.time() + off_s)
-        monkeypatch.setattr(compat_handle, "time", clock)
-        client.run(runner.put_due())
-        assert (last_ms.get(default=None) is None) == bool(off_s)
-    last_ms.set(last_ms.get() - 3_600_000)
-    client.run(runner.put_due())
-    assert len(jobs.get(batch=True)) == 1

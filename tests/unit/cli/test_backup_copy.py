@@ -52,17 +52,13 @@ class Crash(Exception):
 class Cluster:
     """A state machine that also stands in for the copier's client."""
 
-    def __init__(self, path, version=6):
-        self.harness, self.path = harness_at(version), path
+    def __init__(self, path):
+        self.harness, self.path = harness_at(), path
         self.harness.let_pass(5000)
         self.send = self.harness.open().send
         self.after_request = lambda: None
 
-    def _is_unsupported(self, operation):
-        return operation.since > self.harness.machine.version
-
     async def request(self, operation, timeout_s):
-        assert not self._is_unsupported(operation)
         await asyncio.sleep(0)
         response = self.harness.ask(operation) if operation.is_read else self.send(operation)
         self.after_request()
@@ -121,9 +117,8 @@ def test_copy_keeps_newer_variables_and_dry_run_predicts_it(cluster):
     assert target.harness.ask(Ttl(pack_name("a/long")))[1] == 2000
 
 
-@pytest.mark.parametrize("version", [3, 6])
-def test_copy_restores_options_labels_and_unacknowledged_items(tmp_path, version):
-    cluster = Cluster(tmp_path / "store.backup", version)
+def test_copy_restores_options_labels_and_unacknowledged_items(tmp_path):
+    cluster = Cluster(tmp_path / "store.backup")
     options = TimedOptions(4, 10, 1, pack_name("dead"), unused_ttl_ms=60_000)
     cluster.back_up(
         PutTimed(JOBS, NUMBERS[:3], options),
@@ -245,16 +240,13 @@ def test_interrupted_copy_of_paused_queue_delivers_nothing_until_resumed(cluster
     assert cluster.drain() == NUMBERS
 
 
-def test_pause_spares_dry_run_old_cluster_and_queue_that_receives_nothing(cluster):
+def test_pause_spares_dry_run_and_queue_that_receives_nothing(cluster):
     cluster.back_up(Pause(JOBS))
     assert next(EXPORTERS["queues"](cluster.contents, JOBS))["paused"]
     assert asyncio.run(cluster.copying(is_dry_run=True)).paused == [JOBS]
     cluster.send(Put(JOBS, NUMBERS))
     cluster.copy()
     assert cluster.drain() == NUMBERS
-    old = Cluster(cluster.path, version=5)
-    old.contents = cluster.contents
-    assert old.copy()[1] == {("queue pause", "pausing needs cluster version 6"): 1}
 
 
 def test_only_higher_attempt_copies_items_again(cluster):
@@ -290,7 +282,7 @@ def test_export_adds_stored_bytes_if_json_is_inexact(cluster, blob):
 
 def test_copy_keeps_the_order_of_groups_and_their_dead_letters_free(tmp_path, monkeypatch):
     monkeypatch.setattr(backup_copy, "BATCH_ITEMS_MAX", 2)
-    cluster, dead = Cluster(tmp_path / "store.backup", 9), pack_name("a/dead")
+    cluster, dead = Cluster(tmp_path / "store.backup"), pack_name("a/dead")
     options = OptionMap(deliveries_max=2, dead_letters=dead, group_limit=1)
     cluster.send(put_operation(JOBS, NUMBERS[6:], options, group="g", delay=0.5))  # due before the copy
     cluster.send(put_operation(JOBS, NUMBERS[:6], options, group="g"))

@@ -13,7 +13,6 @@ from raftcoord.cli.app import run
 from raftcoord.console import session_losses
 from raftcoord.console.session_losses import CLIENTS_LISTED_MAX, find_losses
 from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX
-from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.blocked_clients import staged
 
 SECRET = "a secret of replicas"
@@ -62,15 +61,10 @@ async def test_dry_run_lists_every_kind_of_hold_and_ends_nothing(
         await ledger.release()
 
 
-@pytest.mark.parametrize("version", [5, None])
 @pytest.mark.parametrize("others", [CLIENTS_LISTED_MAX - 1, CLIENTS_LISTED_MAX])
-async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(
-    tmp_path: Path, others: int, version: int | None
-) -> None:
+async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(tmp_path: Path, others: int) -> None:
     assert CLIENTS_LISTED_MAX == HOLDERS_SHOWN_MAX
-    async with staged(
-        tmp_path, release=Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
-    ) as stage:
+    async with staged(tmp_path) as stage:
         first, last, idle = [await stage.client(name) for name in ("first", "last", "idle")]
         await aio.Queue("q", client=first).put_many(range(others + 1))
         claims = []
@@ -89,8 +83,8 @@ async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(
         assert (len(found), gaps) == (4, [])
         assert [gap.split(",")[0] for gap in idle_gaps] == ["lock l"]  # it may have an eleventh holder
     else:
-        assert found == ([] if version else ["its claims on queue q"])
-        unknown = ["lock l", "semaphore s", *(["queue q"] if version else []), "barrier b"]
+        assert found == ["its claims on queue q"]
+        unknown = ["lock l", "semaphore s", "barrier b"]
         assert [gap.split(",")[0] for gap in gaps] == unknown
         assert idle_gaps == gaps
 

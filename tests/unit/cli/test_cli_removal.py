@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
+from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset
 from raftcoord.objects.latch.operations import CountDown, Wait
 from raftcoord.objects.semaphore.operations import Acquire, Release
@@ -18,28 +18,26 @@ KEY = pack_name("a/1")
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize(
-    ("version", "meanwhile", "kept"),
+    ("meanwhile", "kept"),
     [
-        (6, Acquire(KEY, 2), ["semaphore"]),
-        (6, Wait(KEY, 2), ["latch"]),
-        *((version, Set(KEY, b"\x02", ephemeral=True), ["variable"]) for version in (5, 6)),
-        *((version, Set(KEY, b"\x02"), []) for version in (5, 6)),
+        (Acquire(KEY, 2), ["semaphore"]),
+        (Wait(KEY, 2), ["latch"]),
+        (Set(KEY, b"\x02", ephemeral=True), ["variable"]),
+        (Set(KEY, b"\x02"), []),
     ],
 )
 @unconnected()
-async def test_rm_keeps_object_that_was_acquired_after_listing(
-    peer: Peer, client, version, meanwhile, kept, force
-):
-    other = serve(peer, harness_at(version)).open()
+async def test_rm_keeps_object_that_was_acquired_after_listing(peer: Peer, client, meanwhile, kept, force):
+    other = serve(peer, harness_at()).open()
     other.send(Watch(KEY, other.send(Set(KEY, b"\x01"))[1]))
     other.send(Release(KEY, other.send(Acquire(KEY, 2))[1]))
     other.send(CountDown(KEY, 2, 1))
-    infos = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
-    assert len(infos) == (3 if version == 6 else 1)
+    infos = [info async for info in client.names("a/")]
+    assert len(infos) == 3
     assert not any(map(is_in_use, infos))
     other.send(meanwhile)
     gone = await delete_all(infos, client, forced=DELETABLE_KINDS if force else ())
-    left = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
+    left = [info async for info in client.names("a/")]
     assert [info.kind for info in left] == ([] if force else kept)
     assert gone.count(False) == len(left)
     assert all(map(is_in_use, left))
@@ -50,7 +48,7 @@ async def test_rm_keeps_object_that_was_acquired_after_listing(
 )
 @unconnected()
 async def test_rm_keeps_barrier_whose_round_started_after_listing(peer: Peer, client, meanwhile, waiting):
-    other = serve(peer, harness_at(6)).open()
+    other = serve(peer, harness_at()).open()
     other.send(Break(KEY))
     infos = [info async for info in client.names("a/")]
     assert [is_in_use(info) for info in infos] == [False]

@@ -13,49 +13,40 @@ from typing import Any
 import dramatiq
 import pytest
 
-from raftcoord import Admin, LockLost, UnsupportedVersion, aio
+from raftcoord import Admin, LockLost, aio
 from raftcoord.celery.chunks import REFERENCE_KEY
 from raftcoord.celery.messages import encode_message
 from raftcoord.console.api import ITEMS_MAX, QUEUE_ROWS_MAX, SEARCH_ROWS_MAX, Api
 from raftcoord.console.overview import fetch_overview
-from raftcoord.console.queue_counts import COUNTED_ITEMS_MAX
 from raftcoord.console.tasks import find_task
 from raftcoord.console.viewer import ROWS_MAX, Viewer
 from raftcoord.protocol.permissions import Permissions
-from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.autojump_loop import let_pass, until
 from tests.support.server_harness import serving
-
-MANY = COUNTED_ITEMS_MAX + 50
 
 
 @asynccontextmanager
 async def serving_api(
-    directory: Path, namespace: str | None = None, viewer: type[Viewer] = Viewer, version: int | None = None
+    directory: Path, namespace: str | None = None, viewer: type[Viewer] = Viewer
 ) -> AsyncIterator[tuple[aio.Client, Api]]:
     async with (
-        serving(
-            directory, release=Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
-        ) as server,
+        serving(directory) as server,
         aio.Client(server.config.listen, namespace=namespace, set_as_default=False) as client,
     ):
         yield client, Api(viewer(client, Admin(server.config.listen)))
 
 
-@pytest.mark.parametrize("version", [5, 6])
-@pytest.mark.parametrize(("ready", "delayed"), [(0, 0), (3, 2), (MANY, 2), (3, MANY), (MANY, MANY)])
+@pytest.mark.parametrize(("ready", "delayed"), [(0, 0), (3, 2), (150, 150)])
 async def test_web_ui_counts_ready_delayed_and_in_flight_items(
-    tmp_path: Path, ready: int, delayed: int, version: int
+    tmp_path: Path, ready: int, delayed: int
 ) -> None:
-    async with serving_api(tmp_path, version=version) as (client, api):
+    async with serving_api(tmp_path) as (client, api):
         jobs = aio.Queue[int]("jobs", client=client)
         await jobs.put_many(range(ready + 1))
         await jobs.put_many(range(delayed), delay=3600)
         async with jobs.claim():
             [row] = (await api.read_handlers["queues"](""))["rows"]
-    is_exact = version >= 6 or min(ready, delayed) < MANY
-    expected = (ready, delayed) if is_exact else (COUNTED_ITEMS_MAX, COUNTED_ITEMS_MAX)
-    assert (row["ready"], row["delayed"], row["in_flight"], row["is_exact"]) == (*expected, 1, is_exact)
+    assert (row["ready"], row["delayed"], row["in_flight"]) == (ready, delayed, 1)
 
 
 async def test_web_ui_sorts_deepest_queue_first_and_filters_across_all_queues(tmp_path: Path) -> None:
@@ -127,16 +118,6 @@ async def test_web_ui_controls_jobs_and_reports_when_it_is_too_late(
         assert await twice("resume") == [True, False]
         for claim in claims:
             await claim.ack()
-
-
-async def test_web_ui_offers_no_job_controls_before_cluster_version_6(tmp_path: Path) -> None:
-    async with serving_api(tmp_path, version=5) as (client, api):
-        await aio.Queue("jobs", client=client).put(1)
-        [row] = (await api.read_handlers["queues"](""))["rows"]
-        [item] = (await api.read_handlers["items"](row["key"], ""))["rows"]
-        assert (row["status"], item["id"], item["value"]) == (None, None, "1")
-        with pytest.raises(UnsupportedVersion, match="raftcoord upgrade"):
-            await api.read_handlers["claims"](row["key"], "")
 
 
 async def test_standby_of_an_election_is_not_contention(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import raftcoord
 from raftcoord.objects.queue.operations import ClaimMany, Unclaim
 from raftcoord.protocol.sessions import Cancel, Return
-from tests.support.fake_replica import ok, scripted, threaded, welcome
+from tests.support.fake_replica import ok, scripted, threaded
 from tests.support.interrupt_helpers import pytestmark, until  # noqa: F401
 from tests.support.interrupting import everywhere
 
@@ -12,7 +12,7 @@ def two_items(request):
     return ok(request, [[0, 2 * request.sequence + number, b"\x01", 1, None] for number in range(2)])
 
 
-@threaded(hello=lambda *_: welcome(version=7), answers=scripted({ClaimMany: two_items}))
+@threaded(answers=scripted({ClaimMany: two_items}))
 def test_interrupted_call_returns_its_items_and_forgets_their_claims(client, peer):
     def is_accounted_for():
         returned = {operation.target for operation in peer.asked(Return, Cancel)}

@@ -13,7 +13,7 @@ import pytest
 from raftcoord import aio
 from raftcoord.client.states import ClientState
 from raftcoord.protocol.frames import encode_frame
-from raftcoord.protocol.versions import THIS_RELEASE, UPLOAD_ACKS_SINCE, Release
+from raftcoord.protocol.versions import THIS_RELEASE
 from tests.support.autojump_loop import let_pass, until
 from tests.support.fake_replica import Peer, connected, elapsed, nothing, ok, on_jumping_time, welcome
 from tests.support.server_harness import (
@@ -27,16 +27,15 @@ from tests.support.server_harness import (
 from tests.support.tcp_relay import Firewall
 
 RECOVERY_S = 10
-RELEASE_4 = Release("0.4.0", THIS_RELEASE.first_releases[:4])
 
 
 @contextlib.asynccontextmanager
 async def behind_firewall(
-    directory: Path, ttl: str, release: Release = THIS_RELEASE
+    directory: Path, ttl: str
 ) -> AsyncIterator[tuple[Firewall, aio.Client, aio.Client]]:
     """Yield a firewall that balances over three replicas, a client behind it, and a direct client."""
     address = free_address()
-    async with serving_three(directory, [release] * 3, advertise=address) as servers:
+    async with serving_three(directory, [THIS_RELEASE] * 3, advertise=address) as servers:
         firewall = Firewall(itertools.cycle([server.config.listen for server in servers]).__next__)
         options = on_jumping_time({"timeout": 600, "set_as_default": False})
         async with firewall.listening(address), aio.Client(address, session_ttl=ttl, **options) as client:
@@ -47,20 +46,11 @@ async def behind_firewall(
                 yield firewall, client, direct
 
 
-@pytest.mark.parametrize(
-    ("ttl", "size_bytes", "release"),
-    [
-        ("10s", 1, THIS_RELEASE),
-        ("20s", 1, THIS_RELEASE),
-        ("2m", 1, THIS_RELEASE),
-        ("1h", 500_000, THIS_RELEASE),
-        ("1h", 1, RELEASE_4),
-    ],
-)
+@pytest.mark.parametrize(("ttl", "size_bytes"), [("10s", 1), ("20s", 1), ("2m", 1), ("1h", 500_000)])
 async def test_write_recovers_from_blackholed_connection_at_any_session_ttl(
-    tmp_path: Path, ttl: str, size_bytes: int, release: Release
+    tmp_path: Path, ttl: str, size_bytes: int
 ) -> None:
-    async with behind_firewall(tmp_path, ttl, release) as (firewall, client, direct):
+    async with behind_firewall(tmp_path, ttl) as (firewall, client, direct):
         session, took = client.session_id, elapsed()
         firewall.drop_connections()
         await aio.Queue("q", client=client).put(bytes(size_bytes))
@@ -80,9 +70,8 @@ async def test_blocked_get_recovers_from_blackholed_connection(tmp_path: Path) -
         assert took() < RECOVERY_S
 
 
-@pytest.mark.parametrize("release", [THIS_RELEASE, RELEASE_4], ids=lambda release: release.name)
-async def test_slow_upload_is_not_mistaken_for_dead_connection(tmp_path: Path, release: Release) -> None:
-    async with behind_firewall(tmp_path, "10m", release) as (firewall, client, _):
+async def test_slow_upload_is_not_mistaken_for_dead_connection(tmp_path: Path) -> None:
+    async with behind_firewall(tmp_path, "10m") as (firewall, client, _):
         states: list[ClientState] = []
         client.add_listener(states.append)
         firewall.bytes_per_s, took = 4096, elapsed()
@@ -108,7 +97,7 @@ async def test_server_acks_partial_request_only_if_slow_and_client_opted_in(
 
 def with_long_session() -> dict[str, object]:
     return {
-        "hello": lambda number, options: welcome(ttl_ms=600_000, version=UPLOAD_ACKS_SINCE),
+        "hello": lambda number, options: welcome(ttl_ms=600_000),
         "timeout": 60,
     }
 

@@ -359,7 +359,9 @@ async def test_claim_is_acked_or_nacked_exactly_once(peer: Peer, client: aio.Cli
     queue = aio.Queue("q", 9, client, deliveries_max=3, dead_letter="dead")
     async with queue.claim("5s") as claim:
         assert (claim.value, claim.deliveries, claim.fence) == ("item", 1, 101)
-    assert peer.asked(queues.Claim) == [queues.Claim(b"\xa1q", queues.Options(9, None, 3, b"\xa4dead"))]
+    assert peer.asked(queues.Claim) == [
+        queues.ClaimExplained(b"\xa1q", queues.Options(9, None, 3, b"\xa4dead"))
+    ]
     with pytest.raises(NotHolder):
         await claim.ack()
     with pytest.raises(ZeroDivisionError):
@@ -371,7 +373,7 @@ async def test_claim_is_acked_or_nacked_exactly_once(peer: Peer, client: aio.Cli
     assert await claim is claim
     await claim.ack()
     settled = [type(operation) for operation in peer.asked(queues.Ack, queues.Nack)]
-    assert settled == [queues.Ack, queues.Nack, queues.Nack, queues.Ack]
+    assert settled == [queues.Ack, queues.NackExplained, queues.Nack, queues.Ack]
     assert len(peer.of(queues.Claim)) == 4
     with pytest.raises(RuntimeError, match="has no item yet"):
         _ = queue.claim().value

@@ -14,7 +14,7 @@ from raftcoord.client.holdings import Hold
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
-from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.store.operations import Commit, Find
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NoAnswer, NotHolder, OutcomeUnknown
@@ -151,7 +151,7 @@ async def test_timeout_covers_all_requests_of_multi_request_call(peer: Peer, cli
     ]
     loop.call_later(1.7, lambda: peer.send(*answers))
     assert [type(failure) for failure in await asking] == [NoAnswer] * 3
-    assert len(peer.of(sessions.ClientNames)) == 3
+    assert len(peer.of(Find)) == 3
     assert loop.time() - started < 3
 
 

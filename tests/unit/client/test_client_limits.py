@@ -1,4 +1,4 @@
-"""Rate limit clients against current and older cluster versions."""
+"""Rate limit clients."""
 
 from __future__ import annotations
 
@@ -7,17 +7,12 @@ import asyncio
 import pytest
 
 from raftcoord import aio
-from raftcoord.client.deadline import Deadline
-from raftcoord.objects.limit import compat_handle
-from raftcoord.objects.limit.operations import GiveBack, Take, Until
-from raftcoord.objects.variable.operations import Reserve
-from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion, WrongType
+from raftcoord.objects.limit.operations import GiveBack, Take
+from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.sessions import Cancel
 from tests.support.fake_replica import (
-    Answers,
     Peer,
-    Request,
     answer,
     connected,
     elapsed,
@@ -25,25 +20,20 @@ from tests.support.fake_replica import (
     ok,
     scripted,
     waiting,
-    welcome,
 )
 
 
-def _reserved(request: Request) -> Answers:
-    return ok(request, [3000, 1])
-
-
-@connected(hello=lambda *_: welcome(version=3), answers=waiting)
+@connected(answers=waiting)
 async def test_rate_limit_wait_continues_in_next_session(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.RateLimit("api", 5, client=client).acquire(timeout=60))
     await asyncio.sleep(5)
-    await lose_session(peer, client, session=8, version=3)
+    await lose_session(peer, client, session=8)
     await peer.until(lambda peer: len(peer.of(Take)) == 2)
     peer.send(*ok(peer.of(Take)[-1], 1))
     assert await call is True
 
 
-@connected(hello=lambda *_: welcome(version=3), answers=waiting)
+@connected(answers=waiting)
 async def test_cancelled_rate_limit_acquire_returns_late_permit(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.RateLimit("api", client=client).acquire())
     call.cancel()
@@ -55,7 +45,6 @@ async def test_cancelled_rate_limit_acquire_returns_late_permit(peer: Peer, clie
 
 
 @connected(
-    hello=lambda *_: welcome(version=3),
     answers=scripted({Take: lambda request: answer(request, Code.HELD, 5000)}),
 )
 async def test_rate_limit_fails_fast_if_permit_would_come_after_timeout(
@@ -67,58 +56,13 @@ async def test_rate_limit_fails_fast_if_permit_would_come_after_timeout(
     assert [(one.wait, one.wait_ms_max) for one in peer.asked(Take)] == [(False, 0), (True, 1000)]
 
 
-@connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
+@connected(answers=scripted({Take: lambda request: ok(request, 1)}))
 async def test_rate_limit_accepts_huge_timeout(peer: Peer, client: aio.Client) -> None:
     assert await aio.RateLimit("api", client=client).acquire(timeout=1e308)
     assert [one.wait_ms_max for one in peer.asked(Take)] == [TTL_MS_MAX]
 
 
-@connected(hello=lambda *_: welcome(version=2), answers=scripted({Reserve: _reserved}))
-async def test_rate_limit_accepts_huge_timeout_on_older_cluster(peer: Peer, client: aio.Client) -> None:
-    assert await aio.RateLimit("api", 2, client=client).acquire(timeout=1e308)
-    assert [one.wait_ms_max for one in peer.asked(Reserve)] == [TTL_MS_MAX]
-
-
-@connected(hello=lambda *_: welcome(version=2), answers=scripted({Reserve: _reserved}))
-async def test_rate_limit_uses_reservations_on_older_cluster(peer: Peer, client: aio.Client) -> None:
-    limit, seconds = aio.RateLimit("api", 2, client=client), elapsed()
-    assert await limit.acquire()
-    assert seconds() == pytest.approx(3, abs=0.1)
-    assert await limit.retry_after() == 2.5
-    assert [(one.cost, one.wait_ms_max) for one in peer.asked(Reserve)] == [(1, TTL_MS_MAX), (0, TTL_MS_MAX)]
-    assert not peer.of(Take, Until)
-
-
-@connected(
-    hello=lambda *_: welcome(version=2), answers=scripted({Reserve: lambda request: ok(request, [0, 1])})
-)
-async def test_late_fallback_to_reservations_still_asks_the_leader(peer: Peer, client: aio.Client) -> None:
-    deadline = Deadline(0.02, asyncio.get_running_loop().time, "limit")
-    deadline.left_s()  # for the `Take` that the cluster did not support
-    await asyncio.sleep(0.03)
-    assert await compat_handle.acquire(aio.RateLimit("api", client=client), 1, 1000, 1, deadline)
-    assert [one.wait_ms_max for one in peer.asked(Reserve)] == [0]
-
-
-@connected(
-    hello=lambda *_: welcome(version=2),
-    answers=scripted({Reserve: lambda request: answer(request, Code.WRONG_TYPE)}),
-)
-async def test_legacy_rate_limit_rejects_variable_of_same_name(peer: Peer, client: aio.Client) -> None:
-    with pytest.raises(WrongType, match="rate limit 'api' conflicts with a variable of the same name"):
-        await aio.RateLimit("api", client=client).acquire()
-
-
-@connected(
-    hello=lambda *_: welcome(version=1),
-    answers=scripted({Reserve: lambda request: answer(request, Code.UPGRADE_NEEDED)}),
-)
-async def test_rate_limit_is_unsupported_on_first_release_cluster(peer: Peer, client: aio.Client) -> None:
-    with pytest.raises(UnsupportedVersion):
-        await asyncio.wait_for(aio.RateLimit("api", client=client).acquire(), 5)
-
-
-@connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
+@connected(answers=scripted({Take: lambda request: ok(request, 1)}))
 async def test_rate_limit_block_consumes_one_permit_even_on_exception(peer: Peer, client: aio.Client) -> None:
     limit = aio.RateLimit("api", 5, client=client)
     with pytest.raises(KeyError):
@@ -130,7 +74,6 @@ async def test_rate_limit_block_consumes_one_permit_even_on_exception(peer: Peer
 
 
 @connected(
-    hello=lambda *_: welcome(version=3),
     answers=scripted({Take: lambda request: answer(request, Code.HELD, TTL_MS_MAX + 1)}),
 )
 async def test_rate_limit_block_is_not_entered_without_permit(client: aio.Client) -> None:
@@ -139,7 +82,7 @@ async def test_rate_limit_block_is_not_entered_without_permit(client: aio.Client
             pytest.fail("entered")
 
 
-@connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
+@connected(answers=scripted({Take: lambda request: ok(request, 1)}))
 async def test_rate_limit_burst_sets_bucket_size_without_raising_rate(peer: Peer, client: aio.Client) -> None:
     for limit, burst in ((10, None), (10, 1), (10, 50), (3, 1)):
         await aio.RateLimit("api", limit, "2s", client, burst=burst).acquire(burst or 1)

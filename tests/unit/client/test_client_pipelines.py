@@ -15,10 +15,11 @@ from raftcoord import aio
 from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.queue.client.declarations import InconsistentOptions
 from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.store.operations import PARTS_MAX, Commit
 from raftcoord.protocol import errors
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import unpack_value
-from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.protocol.versions import OLDEST_SERVED_VERSION, THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 from tests.support.autojump_loop import LoopClock, let_pass, until
@@ -27,7 +28,7 @@ from tests.support.server_harness import serving_three
 
 pytestmark = pytest.mark.slow
 
-every_version = pytest.mark.parametrize("version", range(1, THIS_RELEASE.max_version + 1))
+every_version = pytest.mark.parametrize("version", range(OLDEST_SERVED_VERSION, THIS_RELEASE.max_version + 1))
 
 
 def client_of(*servers: ReplicaServer) -> aio.Client:
@@ -58,7 +59,7 @@ async def test_pipelined_writes_give_same_state_as_sequential_writes(version: in
             topic, sub = aio.Pub[int](is_piped, client), await aio.Sub[int](is_piped, client=client)
             for number in range(100):
                 queue, variable = rng.choice(queues), rng.choice(variables)
-                item: Any = rng.choice([{}, {}, {"key": number % 3}, {"priority": (version > 1) * 1}])
+                item: Any = rng.choice([{}, {}, {"key": number % 3}, {"priority": 1}])
                 calls: Any = [
                     ("put", queue.put, queue, item),
                     ("publish", topic.put, topic, {}),
@@ -96,7 +97,7 @@ async def test_pipeline_batches_many_writes_into_few_requests(version: int, tmp_
                 await pipeline.put(queue, number, key=number)
             for number in range(128):
                 await pipeline.set(aio.Variable(number, client), number)
-        assert requests_of(client) - 3 == {1: 256, 2: 130, 3: 4}[min(version, 3)]
+        assert requests_of(client) - 3 == 4
         assert await queue.get(batch=True) == [*range(2500), *range(128)]
 
 
@@ -144,17 +145,16 @@ async def test_pipeline_error_stops_all_later_writes(version: int, tmp_path: Pat
 
 
 @every_version
-async def test_pipeline_put_with_ttl_expires_or_fails_on_older_cluster(version: int, tmp_path: Path) -> None:
+async def test_pipeline_put_with_ttl_expires(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline()
         await pipeline.set(aio.Variable("first", client), 1)
         for number, ttl in enumerate([None, "5s", "5s", "1h"]):
             await pipeline.put(queue, number, ttl=ttl)
-        with pytest.raises(errors.UnsupportedVersion) if version < 3 else contextlib.nullcontext():
-            await pipeline.flush()
-            assert requests_of(client) == 1
+        await pipeline.flush()
+        assert requests_of(client) == 1
         await let_pass(6)
-        assert (pipeline.done, await queue.get(batch=True)) == ((2, [0]) if version < 3 else (5, [0, 3]))
+        assert (pipeline.done, await queue.get(batch=True)) == (5, [0, 3])
 
 
 async def test_pipeline_checks_queue_options_only_on_first_use(server: ReplicaServer) -> None:
@@ -211,21 +211,22 @@ def values_in(requests: list[Request]) -> list[Any]:
 
 @connected()
 async def test_pipeline_keeps_write_order_across_busy_retries(peer: Peer, client: aio.Client) -> None:
-    taken: list[Request] = []
+    taken: list[Put] = []
 
     def every_other(request: Request) -> Answers:
-        if not isinstance(request.operation, Put):
+        if not isinstance(request.operation, Commit):
             return ok(request)
         if len(peer.requests) % 2:
             return answer(request, Code.BUSY)
-        taken.append(request)
-        return ok(request, 1)
+        taken.extend(request.operation.changes)
+        return ok(request, [1] * len(request.operation.changes))
 
     peer.answers = every_other
     async with client.pipeline() as pipeline:
-        for number in range(20):
+        for number in range(5 * PARTS_MAX):
             await pipeline.put(aio.Queue("jobs", client=client), number, key=number)
-    assert values_in(taken) == [*range(20)]
+    assert [unpack_value(put.values[0]) for put in taken] == [*range(5 * PARTS_MAX)]
+    assert len(peer.requests) >= 10
 
 
 @pytest.mark.parametrize(("bound", "size"), [("WRITES_MAX", 3), ("BYTES_MAX", 2500)])

@@ -23,7 +23,6 @@ from raftcoord.protocol.errors import (
     NotHolder,
     OutcomeUnknown,
     QueueClosed,
-    UnsupportedVersion,
     ValueTooLarge,
     WrongType,
 )
@@ -38,7 +37,6 @@ from tests.support.fake_replica import (
     nothing,
     ok,
     scripted,
-    unconnected,
     waiting,
 )
 
@@ -155,7 +153,8 @@ async def test_exception_in_claim_block_nacks_item(
     with pytest.raises(error):
         async with aio.Queue("q", client=client).claim():
             raise error
-    assert peer.requests[-1].operation == queues.Nack(Q, 101, None)
+    nack = peer.requests[-1].operation
+    assert (type(nack), nack.name, nack.fence, nack.delay_ms) == (queues.NackExplained, Q, 101, None)
 
 
 @connected()
@@ -266,27 +265,6 @@ async def test_put_rejects_invalid_priority_or_headers_before_sending(
     assert not peer.asked(queues.Put, queues.PutLabelled)
 
 
-@pytest.mark.parametrize("code", [Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION])
-@unconnected()
-async def test_first_claim_falls_back_to_legacy_operation_on_older_cluster(
-    client: aio.Client, peer: Peer, code: Code
-) -> None:
-    def old(request: Request) -> list[list[Any]]:
-        return answer(request, code, "it is too new")
-
-    peer.answers = scripted({queues.ClaimLabelled: old})
-    queue = aio.Queue("q", client=client)
-    async with queue.claim() as claim:  # the client does not know the cluster version yet
-        assert (claim.value, claim.headers) == ("item", {})
-    async with queue.claim():
-        pass
-    assert [type(one) for one in peer.asked(queues.Claim, queues.ClaimLabelled)] == [
-        queues.ClaimExplained,
-        queues.Claim,
-        queues.Claim,
-    ]
-
-
 @connected()
 async def test_batch_get_requests_more_after_full_response(peer: Peer, client: aio.Client) -> None:
     answers = iter([[b"\x01"] * BATCH_ITEMS_MAX, [b"\x02"]])
@@ -321,16 +299,6 @@ async def test_queue_items_paginates_and_decodes_values_lazily(peer: Peer, clien
         _ = second.value
     assert second.plain == "no job"
     assert repr(second) == "<QueueItem 'no job'>"
-
-
-@pytest.mark.parametrize("code", [Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION])
-@connected()
-async def test_queue_items_raises_unsupported_version_on_older_cluster(
-    peer: Peer, client: aio.Client, code: Code
-) -> None:
-    peer.answers = scripted({queues.Items: lambda request: answer(request, code)})
-    with pytest.raises(UnsupportedVersion, match=r"queue 'q' cannot be listed: .* `raftcoord upgrade`"):
-        _ = [item async for item in aio.Queue("q", client=client).items()]
 
 
 def entry(kind: str, dead_letters: bytes | None) -> list[Any]:

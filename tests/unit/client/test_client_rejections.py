@@ -13,15 +13,16 @@ import pytest
 from raftcoord import aio
 from raftcoord.client.handle import Handle
 from raftcoord.objects.barrier import operations as barriers
+from raftcoord.objects.limit.operations import Until
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.schedule.operations import Run
 from raftcoord.objects.semaphore import operations as semaphores
-from raftcoord.objects.store.operations import Commit, TimeOfDay
+from raftcoord.objects.store.operations import Find
 from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import BadRequest, Code, NotConnected, UnsupportedVersion, WrongType
 from raftcoord.protocol.sessions import Cancel, ClientNames, Confirm
-from raftcoord.protocol.values import pack_value
 from tests.support.autojump_loop import until
 from tests.support.fake_replica import (
     Answers,
@@ -41,7 +42,7 @@ WORKING = scripted(
         variables.Get: lambda request: ok(request, [ITEM, 5]),
         variables.Watch: lambda request: ok(request, [ITEM, 5]),
         variables.Add: lambda request: ok(request, [ITEM, 5]),
-        variables.Reserve: lambda request: ok(request, [0, 0]),
+        Until: lambda request: ok(request, 0),
         queues.Get: lambda request: ok(request, [ITEM]),
         queues.ClaimMany: lambda request: ok(request, [[0, 101, ITEM, 1, None]]),
         locks.Status: lambda request: ok(request, [False, [[7, 101]], 1]),
@@ -145,6 +146,8 @@ async def test_every_handle_call_raises_when_any_request_is_rejected(
         except BadRequest as error:
             texts.append(str(error))
         else:
+            if peer.of(Find) == peer.requests[refused - 1 : refused] != []:
+                continue  # a token that may not list a lock asks for its clients' names instead
             assert len(peer.requests) < refused, f"the call continued after request {refused} was refused"
             break
     assert texts
@@ -200,17 +203,16 @@ REFUSALS = [Code.STORE_FULL, Code.DENIED, Code.UNAUTHENTICATED, Code.LIMIT, Code
 async def test_schedule_runner_retries_transient_errors_and_stops_on_permanent(
     peer: Peer, client: aio.Client, code: Code, caplog: pytest.LogCaptureFixture
 ) -> None:
-    due = {variables.Get: lambda request: ok(request, [pack_value(0), 5]), TimeOfDay: _now}
-    peer.answers = scripted({**due, Commit: lambda request: answer(request, code, [0, "not now"])})
+    peer.answers = scripted({Run: lambda request: answer(request, code, "not now")})
     running = asyncio.ensure_future(aio.Schedule("n", "m", every="1d", client=client).run())
     if code not in REFUSALS:
         with pytest.raises((UnsupportedVersion, WrongType)):
             await running
         return
-    await until(lambda: len(peer.of(Commit)) > 5)
-    peer.answers = scripted({**due, Commit: lambda request: ok(request, [6, 1])})
-    count = len(peer.of(Commit))
-    await until(lambda: len(peer.of(Commit)) > count)
+    await until(lambda: len(peer.of(Run)) > 5)
+    peer.answers = scripted({Run: waiting})
+    count = len(peer.of(Run))
+    await until(lambda: len(peer.of(Run)) > count)
     assert caplog.text.count("refused_for_now") == (code != Code.BUSY)  # the client retries BUSY itself
     await client.close()
     await running

@@ -242,17 +242,6 @@ async def test_leader_notification_is_not_mistaken_for_hello_response(
     assert follower.requests[-1].connection == connections
 
 
-@unconnected()
-async def test_tokenless_client_opens_no_standby_to_older_replicas(
-    client: aio.Client, leader: Peer, follower: Peer
-) -> None:
-    leader.hello = lambda number, options: welcome(version=3)
-    follower.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
-    await client.connect()
-    await let_pass(LEISURE_S)
-    assert all("session" in options for options in (*leader.hellos, *follower.hellos))
-
-
 async def test_last_standby_connection_is_replaced_immediately(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
         await let_pass(1)

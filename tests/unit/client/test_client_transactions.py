@@ -14,14 +14,13 @@ from raftcoord import aio
 from raftcoord.client.deadline import Deadline
 from raftcoord.objects.client import sync_transaction
 from raftcoord.objects.queue.client.declarations import ItemOptions
-from raftcoord.objects.store.operations import Commit
-from raftcoord.objects.variable import operations as variables
+from raftcoord.objects.store.operations import Commit, ReadTogether
 from raftcoord.protocol.errors import CallTimeout
 from raftcoord.protocol.values import pack_value, unpack_value
 from tests.support.fake_replica import Peer, connected, ok, scripted
 
 
-@connected(answers=scripted({variables.Get: lambda request: ok(request, [pack_value(100), 1]), Commit: ok}))
+@connected(answers=scripted({ReadTogether: lambda request: ok(request, [1, pack_value(100), 1]), Commit: ok}))
 async def test_transaction_reads_its_own_writes(peer: Peer, client: aio.Client) -> None:
     account = aio.Variable("account", client)
 

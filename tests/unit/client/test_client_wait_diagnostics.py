@@ -250,13 +250,11 @@ async def test_outage_warning_names_the_silent_replica_while_the_connection_is_o
     assert f"accepted the session ({peer.address}: " in caplog.text
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @connected()
 async def test_rate_limit_acquire_during_outage_raises_within_grace_period(
-    client: aio.Client, peer: Peer, version: int
+    client: aio.Client, peer: Peer
 ) -> None:
     await lose_leader(client, peer)
-    client.core.cluster_version = version
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(NoAnswer):
         await aio.RateLimit("n", client=client).acquire(timeout="100ms")

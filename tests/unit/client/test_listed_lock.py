@@ -10,7 +10,7 @@ async def test_shared_lock_lists_the_fencing_token_of_its_newest_holder():
         return [info.revision async for info in client.names(kind="lock")]
 
     async with Peer() as peer:
-        serve(peer, harness_at(6))
+        serve(peer, harness_at())
         client = aio.Client(peer.address, set_as_default=False)
         async with client, aio.RWLock("l", client).read() as older:
             async with aio.RWLock("l", client).read() as newer:

@@ -228,16 +228,13 @@ WAITS = {
 
 
 @pytest.mark.parametrize("name", WAITS)
-@pytest.mark.parametrize("version", [6, 7, 8])
 @unconnected(answers=lambda request: [] if isinstance(request.operation, Cancel) else waiting(request))
 async def test_wait_that_may_be_deferred_gets_no_answer_from_silent_leader(
-    client: aio.Client, peer: Peer, name: str, version: int
+    client: aio.Client, peer: Peer, name: str
 ) -> None:
-    peer.hello = lambda number, options: welcome(version=version)
     with pytest.raises(CallTimeout) as caught:
         await WAITS[name](client)
-    may_be_deferred = name != "Variable.get" and version >= (8 if name == "Semaphore.hold" else 7)
-    assert isinstance(caught.value, NoAnswer) == may_be_deferred
+    assert isinstance(caught.value, NoAnswer) == (name != "Variable.get")
     if name == "Queue.get":
         assert report_error(caught.value) is Exit.NO
     assert not await aio.Lock("n", client).acquire(timeout=0.1)

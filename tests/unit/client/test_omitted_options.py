@@ -39,24 +39,21 @@ async def mixed_pipeline(client, pub):
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("publish", [put, transact, pipeline, mixed_pipeline])
 @pytest.mark.parametrize(
-    ("version", "before", "options", "after"),
+    ("before", "options", "after"),
     [
-        (6, CHOSEN, {}, CHOSEN),
-        (6, CHOSEN, {"retention_age": 1}, (50_000, 2**29, 1000)),
-        (6, CHOSEN, {"retention_age": None}, (50_000, 2**29, 0)),
-        (6, CHOSEN, {"retention_count": 10_000}, (10_000, 2**29, 9000)),
-        (6, None, {}, DEFAULTS),
-        (6, None, {"retention_bytes": 99}, (10_000, 99, 0)),
-        (5, CHOSEN, {}, CHOSEN),
-        (5, CHOSEN, {"retention_count": 7}, (7, 2**26, 0)),
-        (2, None, {}, DEFAULTS),
+        (CHOSEN, {}, CHOSEN),
+        (CHOSEN, {"retention_age": 1}, (50_000, 2**29, 1000)),
+        (CHOSEN, {"retention_age": None}, (50_000, 2**29, 0)),
+        (CHOSEN, {"retention_count": 10_000}, (10_000, 2**29, 9000)),
+        (None, {}, DEFAULTS),
+        (None, {"retention_bytes": 99}, (10_000, 99, 0)),
     ],
 )
 @unconnected()
 async def test_publish_changes_only_given_limits(
-    peer: Peer, client, publish, is_connected, version, before, options, after
+    peer: Peer, client, publish, is_connected, before, options, after
 ):
-    harness = serve(peer, harness_at(version))
+    harness = serve(peer, harness_at())
     if before:
         harness.open().send(Publish(KEY, *before, [b"\x00"]))
     if is_connected:

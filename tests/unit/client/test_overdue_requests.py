@@ -17,7 +17,7 @@ from tests.support.machine_replica import harness_at, serve
 @contextlib.asynccontextmanager
 async def empty_queue():
     async with Peer() as peer:
-        serve(peer, harness_at(7))
+        serve(peer, harness_at())
         async with aio.Client(peer.address, runtime=Runtime(clock=LoopClock())) as client:
             yield peer, aio.Queue("jobs", client=client)
 
@@ -43,8 +43,8 @@ async def test_last_request_continues_in_the_next_session_until_its_grace_period
         peer.answers, now = nothing, asyncio.get_running_loop().time
         started_at, call = now(), await peer.begun(overdue_claim(jobs))
         if is_answered:
-            peer.answers = lambda request: ok(request, [7, b"\x01", 1])
-        await lose_session(peer, jobs.client, session=8, version=7)
+            peer.answers = lambda request: ok(request, [7, b"\x01", 1, None])
+        await lose_session(peer, jobs.client, session=8)
         if is_answered:
             assert (await call).value == 1
         else:

@@ -17,7 +17,7 @@ from raftcoord.objects.queue.replica import multi_queue
 from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, UnsupportedVersion
+from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder
 from raftcoord.protocol.requests import validate_operation
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 from tests.support.fake_replica import (
@@ -29,7 +29,6 @@ from tests.support.fake_replica import (
     ok,
     scripted,
     waiting,
-    welcome,
 )
 from tests.support.machine_harness import Harness, by_leader
 
@@ -84,23 +83,6 @@ def test_released_queue_operations_reject_newer_fields(newest: Harness) -> None:
     for plain in ([32, b"q", [b"v"], options], [33, b"q", 1, options], [177, [], [timed_put]]):
         assert validate_operation(plain, newest.machine.requests) is not None
     assert validate_operation([182, [], [timed_put]], newest.machine.requests) is None
-
-
-NEW = (ClaimMany, PutTimed, queues.GetTimed, queues.Clear, queues.ConfigureTimed, CommitInOrder)
-
-
-@connected(answers=scripted(dict.fromkeys(NEW, lambda r: answer(r, Code.UPGRADE_NEEDED, "run upgrade"))))
-async def test_groups_batch_claims_and_item_ttl_are_unsupported_on_older_cluster(client: aio.Client) -> None:
-    plain, replies = aio.Queue("q", client=client), aio.Queue("r", client=client, unused_ttl=60)
-    calls: list[Any] = [
-        *(aio.QueueGroup(["a", "b"], client).claim(), plain.claim_many(2), plain.clear()),
-        *(plain.put(1, ttl=1), plain.configure(unused_ttl=1), replies.put(1), replies.get(), replies.claim()),
-        client.transact(lambda transaction: transaction.put(plain, 1, ttl=1)),
-    ]
-    for call in calls:
-        with pytest.raises(UnsupportedVersion, match="upgrade"):
-            await call
-    assert all(operation.since == 3 for operation in NEW)
 
 
 @connected()
@@ -195,11 +177,11 @@ def test_unclaim_refunds_last_delivery_and_wakes_waiter(harness: Harness) -> Non
     assert [payload[1:] for *_, payload in harness.take_completed()] == [[b"item", 1]]
 
 
-def with_a_batch(version: int = 4) -> Any:
+def with_a_batch() -> Any:
     """Connect to a replica that answers `ClaimMany` with the fencing tokens 1, 2 and 3."""
     claimed = [[0, fence, bytes([fence]), 1, None] for fence in (1, 2, 3)]
     answers = scripted({ClaimMany: lambda request: ok(request, claimed), queues.Unclaim: ok, Claim: waiting})
-    return connected(hello=lambda *_: welcome(version=version), answers=answers)
+    return connected(answers=answers)
 
 
 def endings(peer: Peer) -> list[str]:
@@ -215,18 +197,9 @@ async def test_failed_batch_block_requeues_unread_items_without_counting_deliver
     with pytest.raises(KeyError):
         async with claims, claims[0] as claim:
             raise KeyError(claim.value)
-    assert endings(peer) == ["Nack 1", "Unclaim 2", "Unclaim 3"]
+    assert endings(peer) == ["NackExplained 1", "Unclaim 2", "Unclaim 3"]
     with pytest.raises(NotHolder):
         await claims[1].ack()
-
-
-@with_a_batch(version=3)
-async def test_batch_block_nacks_unread_items_without_delay_on_older_cluster(
-    peer: Peer, client: aio.Client
-) -> None:
-    async with await aio.Queue("q", client=client).claim_many(3):
-        pass
-    assert [(one.fence, one.delay_ms) for one in peer.asked(queues.Nack)] == [(1, 0), (2, 0), (3, 0)]
 
 
 @with_a_batch()
@@ -234,7 +207,7 @@ async def test_failed_batch_block_nacks_items_already_read(peer: Peer, client: a
     with pytest.raises(KeyError):
         async with await aio.Queue("q", client=client).claim_many(3) as claims:
             raise KeyError(claims[0].value, claims[2].headers)
-    assert endings(peer) == ["Nack 1", "Unclaim 2", "Nack 3"]
+    assert endings(peer) == ["NackExplained 1", "Unclaim 2", "NackExplained 3"]
     assert {one.delay_ms for one in peer.asked(queues.Nack)} == {None}
 
 
@@ -250,7 +223,7 @@ async def test_batch_block_exit_skips_entered_and_acked_claims(peer: Peer, clien
 @with_a_batch()
 async def test_batch_block_sends_nothing_after_session_loss(peer: Peer, client: aio.Client) -> None:
     async with await aio.Queue("q", client=client).claim_many(3) as claims:
-        await lose_session(peer, client, session=8, version=4)
+        await lose_session(peer, client, session=8)
     await client.close()
     assert (len(claims), endings(peer)) == (3, [])
 
@@ -281,14 +254,7 @@ async def test_client_close_cancels_waits_before_requeuing_unread_claims(
     assert endings(peer) == ["Ack 2", "Unclaim 3"]
 
 
-@with_a_batch(version=3)
-async def test_client_close_sends_no_unclaim_to_older_cluster(peer: Peer, client: aio.Client) -> None:
-    claims = await aio.Queue("q", client=client).claim_many(3)
-    await client.close()
-    assert (len(claims), endings(peer)) == (3, [])
-
-
-@connected(hello=lambda *_: welcome(version=4))
+@connected()
 async def test_held_claim_adds_few_gc_tracked_objects(peer: Peer, client: aio.Client) -> None:
     """Full collections visit every held claim, and are the main cost of holding many."""
     claimed = [[0, fence, b"\x01", 1, None] for fence in range(1, 1001)]

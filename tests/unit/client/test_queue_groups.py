@@ -10,12 +10,10 @@ import pickle
 import pytest
 
 import raftcoord
-from raftcoord import BadRequest, ClaimRequired, UnsupportedVersion, aio
+from raftcoord import ClaimRequired, UnsupportedVersion, aio
 from raftcoord.objects.queue.client.headers import group_in, pack_headers
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
-from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE, Release
-from tests.support.fake_replica import answer
 from tests.support.queue_helpers import filled
 from tests.support.server_harness import serving
 
@@ -166,17 +164,6 @@ async def test_cluster_before_version_9_refuses_groups(tmp_path):
             with pytest.raises(UnsupportedVersion, match=r"`group_limit` need .* 9.*raftcoord upgrade"):
                 await call()
         assert (await plain.qsize(), await plain.groups()) == (0, [])
-
-
-@pytest.mark.parametrize(("version", "error"), [(8, UnsupportedVersion), (9, BadRequest)])
-async def test_older_release_that_cannot_decode_a_group_asks_for_an_upgrade(version, error):
-    async with filled(0, version=version) as (peer, jobs):
-        await jobs.qsize()
-        peer.answers = lambda request: answer(request, Code.MALFORMED, "unknown field")
-        with pytest.raises(error):
-            await jobs.put(1, group="a")
-        with pytest.raises(BadRequest):
-            await jobs.put(1, ttl=5)
 
 
 async def test_pickle_mentions_group_limit_only_if_it_was_given():

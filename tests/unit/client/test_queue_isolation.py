@@ -68,11 +68,9 @@ async def test_delivery_limit_is_read_once_for_each_run_of_suspects(consume):
         assert len(await jobs.claim_many(2)) == 2
 
 
-@pytest.mark.parametrize(
-    ("version", "deliveries_max", "count"), [(6, 0, 3), (6, 3, 1), (5, 0, 3), (5, 3, 1), (3, 3, 3)]
-)
-async def test_isolation_needs_a_delivery_limit_and_uncounted_requeues(version, deliveries_max, count):
-    async with filled(3, version) as (_, jobs):
+@pytest.mark.parametrize(("deliveries_max", "count"), [(0, 3), (3, 1)])
+async def test_isolation_needs_a_delivery_limit(deliveries_max, count):
+    async with filled(3) as (_, jobs):
         jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=deliveries_max)
         await fail_once(jobs, [0, 1, 2])
         async with await aio.QueueGroup(["other", jobs], jobs.client).claim_many(3) as claims:
@@ -198,20 +196,18 @@ async def hangs(claims):
 
 
 @pytest.mark.parametrize(
-    ("fail", "version", "count"),
+    ("fail", "count"),
     [
-        (nacks_each, 6, 3),
-        (nacks_each, 5, 3),
-        (nacks_each, 4, 1),  # the cluster does not report the cause
-        (raises_in_each, 6, 3),
-        (raises_after_reading_one, 6, 3),
-        (raises_after_reading_all, 6, 1),
-        (raises_in_a_task_group, 6, 1),
-        (hangs, 6, 1),
+        (nacks_each, 3),
+        (raises_in_each, 3),
+        (raises_after_reading_one, 3),
+        (raises_after_reading_all, 1),
+        (raises_in_a_task_group, 1),
+        (hangs, 1),
     ],
 )
-async def test_item_that_failed_on_its_own_is_batched_again(fail, version, count):
-    async with filled(3, version) as (_, jobs):
+async def test_item_that_failed_on_its_own_is_batched_again(fail, count):
+    async with filled(3) as (_, jobs):
         jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=3, retry_delay=0)
         with contextlib.suppress(KeyError, ExceptionGroup):
             await fail(await jobs.claim_many(3))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord import InconsistentMaxLeases, LimitReached, SemaphoreClosed, UnsupportedVersion, aio
+from raftcoord import InconsistentMaxLeases, LimitReached, SemaphoreClosed, aio
 from raftcoord.protocol.operation import HOLDERS_MAX
 from simulator.checks.probe import size_of_store
 from tests.support.fake_replica import Peer, unconnected
@@ -55,16 +55,15 @@ async def test_limit_outlasts_idleness_snapshots_and_a_restore(peer: Peer, clien
 
 
 @pytest.mark.parametrize(
-    ("version", "limit", "error"),
+    ("limit", "error"),
     [
-        (7, 5, UnsupportedVersion),
-        *((8, limit, ValueError) for limit in (0, -1, HOLDERS_MAX + 1)),
-        *((8, limit, TypeError) for limit in ("5", 5.0, True, None)),
+        *((limit, ValueError) for limit in (0, -1, HOLDERS_MAX + 1)),
+        *((limit, TypeError) for limit in ("5", 5.0, True, None)),
     ],
 )
 @unconnected()
-async def test_refused_call_changes_nothing(peer: Peer, client, version, limit, error):
-    serve(peer, harness_at(version))
+async def test_refused_call_changes_nothing(peer: Peer, client, limit, error):
+    serve(peer, harness_at())
     semaphore = aio.Semaphore("s", 3, client)
     await semaphore.acquire()
     with pytest.raises(error):

@@ -14,15 +14,12 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.objects.client.transaction_handle import ReadConflict
-from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.store.operations import Commit, CommitInOrder, ReadTogether
-from raftcoord.objects.topic.operations import Publish
+from raftcoord.objects.store.operations import Commit, CommitInOrder, CommitWithPartial, ReadTogether
 from raftcoord.objects.variable import operations as variables
-from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion
+from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
-from tests.support.fake_replica import Answers, Peer, Request, answer, threaded, unconnected, welcome
-from tests.support.machine_harness import Harness, by_leader
+from tests.support.fake_replica import Answers, Peer, Request, answer, threaded, unconnected
+from tests.support.machine_replica import harness_at
 
 A, B = pack_name("a"), pack_name("b")
 
@@ -34,22 +31,15 @@ class NotEnough(Exception):
 class Bank:
     """Two accounts that total 100, and another client that atomically moves the whole balance."""
 
-    def __init__(self, peer: Peer, version: int) -> None:
-        self.harness = Harness()
-        for one in range(2, version + 1):
-            self.harness.apply(by_leader(RaiseVersion(one, f"0.{one}.0")))
+    def __init__(self, peer: Peer) -> None:
+        self.harness = harness_at()
         self.program, self.other = self.harness.open(), self.harness.open()
-        self.version = version
         self.moves = 0
         self.move()
-        peer.hello = lambda number, options: welcome(version=version)
         peer.answers = self.answers
 
     def answers(self, request: Request) -> Answers:
         operation = request.operation
-        if type(operation).since > self.version:
-            code = Code.UNKNOWN_OPERATION if operation.is_read else Code.UPGRADE_NEEDED
-            return answer(request, code)
         result = self.harness.ask(operation) if operation.is_read else self.program.send(operation)
         return answer(request, *(result or (Code.WAITING, None)))
 
@@ -64,15 +54,11 @@ def accounts(client: aio.Client) -> tuple[aio.Variable[int], aio.Variable[int]]:
     return aio.Variable("a", client), aio.Variable("b", client)
 
 
-VERSIONS = pytest.mark.parametrize("version", [2, 3])
-
-
-@VERSIONS
 @unconnected()
 async def test_transaction_propagates_exception_only_from_consistent_snapshot(
-    peer: Peer, client: aio.Client, version: int
+    peer: Peer, client: aio.Client
 ) -> None:
-    bank, (a, b), sums = Bank(peer, version), accounts(client), []
+    bank, (a, b), sums = Bank(peer), accounts(client), []
 
     async def pay(transaction: aio.Transaction) -> None:
         first = await transaction.get(a)
@@ -84,8 +70,7 @@ async def test_transaction_propagates_exception_only_from_consistent_snapshot(
 
     await client.transact(pay)
     assert bank.moves == 4
-    if version > 2:
-        assert sums == [100], "the function never sees another sum"
+    assert sums == [100], "the function never sees another sum"
 
     async def fail(transaction: aio.Transaction) -> None:
         raise NotEnough(await transaction.get(a) + await transaction.get(b))
@@ -94,11 +79,10 @@ async def test_transaction_propagates_exception_only_from_consistent_snapshot(
         await client.transact(fail)
 
 
-@VERSIONS
-def test_sync_transaction_retries_function_on_read_conflict(version: int) -> None:
-    @threaded(hello=lambda number, options: welcome(version=version))
+def test_sync_transaction_retries_function_on_read_conflict() -> None:
+    @threaded()
     def pay(peer: Peer, client: raftcoord.Client) -> None:
-        bank, caught = Bank(peer, version), []
+        bank, caught = Bank(peer), []
         a, b = raftcoord.Variable("a", client), raftcoord.Variable("b", client)
 
         def work(transaction: raftcoord.Transaction) -> None:
@@ -113,7 +97,7 @@ def test_sync_transaction_retries_function_on_read_conflict(version: int) -> Non
 
         with pytest.raises(NotEnough, match="100"):
             client.transact(work)
-        assert len(caught) == (2 if version > 2 else 0)
+        assert len(caught) == 2
 
     pay()
 
@@ -122,7 +106,7 @@ def test_sync_transaction_retries_function_on_read_conflict(version: int) -> Non
 async def test_read_only_transaction_needs_no_retry_if_unread_variable_changes(
     peer: Peer, client: aio.Client
 ) -> None:
-    bank, (a, b), calls = Bank(peer, 3), accounts(client), []
+    bank, (a, b), calls = Bank(peer), accounts(client), []
 
     async def read(transaction: aio.Transaction) -> int:
         calls.append(1)
@@ -136,12 +120,11 @@ async def test_read_only_transaction_needs_no_retry_if_unread_variable_changes(
     assert not peer.asked(Commit), "a read-only transaction needs no log entry"
 
 
-@VERSIONS
 @unconnected()
 async def test_transaction_retries_even_if_function_swallows_read_conflict(
-    peer: Peer, client: aio.Client, version: int
+    peer: Peer, client: aio.Client
 ) -> None:
-    bank, (a, b), results = Bank(peer, version), accounts(client), []
+    bank, (a, b), results = Bank(peer), accounts(client), []
 
     async def pay(transaction: aio.Transaction) -> int:
         total = 0
@@ -157,12 +140,12 @@ async def test_transaction_retries_even_if_function_swallows_read_conflict(
 
     assert await client.transact(pay) == 100
     assert unpack_value(bank.harness.ask(variables.Get(pack_name("total")))[1][0]) == 100
-    assert results == (["caught", "caught"] if version > 2 else [])
+    assert results == ["caught", "caught"]
 
 
 @unconnected()
 async def test_concurrent_reads_in_transaction_see_one_snapshot(peer: Peer, client: aio.Client) -> None:
-    bank, (a, b) = Bank(peer, 3), accounts(client)
+    bank, (a, b) = Bank(peer), accounts(client)
 
     async def pay(transaction: aio.Transaction) -> int:
         async with asyncio.TaskGroup() as group:
@@ -181,13 +164,13 @@ async def test_concurrent_reads_in_transaction_see_one_snapshot(peer: Peer, clie
 
 @unconnected()
 async def test_cancelled_transaction_is_not_retried(peer: Peer, client: aio.Client) -> None:
-    bank, (a, b), calls = Bank(peer, 2), accounts(client), []
+    bank, (a, b), calls = Bank(peer), accounts(client), []
 
     async def pay(transaction: aio.Transaction) -> None:
         calls.append(1)
         await transaction.get(a)
-        bank.move()
         await transaction.get(b)
+        bank.move()
         await asyncio.sleep(3600)
 
     with pytest.raises(TimeoutError):
@@ -197,12 +180,9 @@ async def test_cancelled_transaction_is_not_retried(peer: Peer, client: aio.Clie
     assert not peer.asked(Commit)
 
 
-@VERSIONS
 @unconnected()
-async def test_transaction_times_out_under_constant_conflicts(
-    peer: Peer, client: aio.Client, version: int
-) -> None:
-    bank, (a, b) = Bank(peer, version), accounts(client)
+async def test_transaction_times_out_under_constant_conflicts(peer: Peer, client: aio.Client) -> None:
+    bank, (a, b) = Bank(peer), accounts(client)
 
     async def pay(transaction: aio.Transaction) -> None:
         await transaction.get(a)
@@ -230,40 +210,13 @@ def changes(client: aio.Client) -> dict[str, Callable[[Any], object]]:
     }
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-@VERSIONS
 @unconnected()
-async def test_transaction_on_older_cluster_merges_puts_or_raises_unsupported(
-    peer: Peer, client: aio.Client, version: int, is_known: bool
-) -> None:
-    Bank(peer, version)
-    if is_known:
-        await client.connect()
-    for what, change in changes(client).items():
-        if version == 3 or what in ("items", "messages"):
-            await client.transact(change)
-            continue
-        with pytest.raises(
-            UnsupportedVersion, match=r"(queue 'jobs'|event 'e') has several .* `raftcoord upg"
-        ):
-            await client.transact(change)
-    asked = peer.asked(Commit)
-    if version == 3:
-        assert {type(one) for one in asked} == {CommitInOrder}
-        return
-    assert [type(one) for one in asked] == [CommitInOrder] * (not is_known) + [Commit, Commit]
-    items, messages = asked[-2:]
-    assert [type(one) for one in (*items.changes, *messages.changes)] == [queues.Put, Publish]
-    assert list(map(unpack_value, items.changes[0].values)) == [1, 2, 3]
-
-
-@unconnected()
-async def test_transaction_put_with_new_maxsize_loses_no_item_on_older_cluster(
-    peer: Peer, client: aio.Client
-) -> None:
-    bank = Bank(peer, 2)
-    bank.other.send(queues.Put(pack_name("q"), [pack_value(1)] * 5))
-    bounded = aio.Queue("q", 3, client)
-    await client.connect()
-    await client.transact(lambda transaction: transaction.put(bounded, 2))
-    assert bank.harness.ask(queues.Size(pack_name("q"))) == (Code.OK, 6)
+async def test_transaction_changes_one_object_several_times(peer: Peer, client: aio.Client) -> None:
+    Bank(peer)
+    for change in changes(client).values():
+        await client.transact(change)
+    assert [type(one) for one in peer.asked(Commit)] == [
+        CommitInOrder,
+        CommitWithPartial,
+        *[CommitInOrder] * 3,
+    ]

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from raftcoord import LockLost, UnsupportedVersion, aio
+from raftcoord import LockLost, aio
 from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.operations import Commit, Find
@@ -68,16 +68,6 @@ async def test_zero_removes_the_ttl(peer: Peer, client, make, use):
     harness.let_pass(1)  # at time 0, an immediate deadline would look like no deadline
     await use(make("x", client, unused_ttl=0))
     assert exists_after(harness, 10_000)
-
-
-@each_use
-@pytest.mark.parametrize("version", [2, 5])
-@unconnected()
-async def test_older_cluster_refuses_the_ttl_instead_of_ignoring_it(peer: Peer, client, make, use, version):
-    harness = serve(peer, harness_at(version))
-    with pytest.raises(UnsupportedVersion):
-        await use(make("x", client, unused_ttl="1s"))
-    assert not exists_after(harness, 0)
 
 
 @each_use

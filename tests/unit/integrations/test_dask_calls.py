@@ -190,16 +190,3 @@ def test_dask_handle_gets_new_client_after_shared_one_closes(client: raftcoord.C
         assert variable.get() == 1
         assert variable._store is not None
         variable._store[0].close()
-
-
-@connected()
-async def test_dask_variable_set_falls_back_if_cluster_rejects_swap(peer: Peer, client: aio.Client) -> None:
-    record = Record("sum", "holder")
-    peer.answers = scripted(
-        {
-            variables.Swap: lambda request: answer(request, Code.UNKNOWN_OPERATION),
-            variables.Get: lambda request: ok(request, [encode(record), 5]),
-            variables.CompareAndSet: lambda request: ok(request, 6),
-        }
-    )
-    assert await StoredVariable("v", client).swap(encode(1), None, None) == record

@@ -1,0 +1,34 @@
+"""A replica whose cluster stays at an old version, for tests with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.server_harness import serving
+
+
+def release_at(version):
+    """Return this release, limited to `version`."""
+    return Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
+
+
+@contextlib.contextmanager
+def cluster_at(version, directory):
+    """Serve one replica in a thread, and yield its address."""
+    address, stop = Future(), Future()
+
+    async def serve():
+        async with serving(directory, release=release_at(version)) as server:
+            address.set_result(server.config.listen)
+            await asyncio.wrap_future(stop)
+
+    with ThreadPoolExecutor(1) as pool:
+        served = pool.submit(asyncio.run, serve())
+        try:
+            yield address.result(timeout=60)
+        finally:
+            stop.set_result(None)
+            served.result()
