@@ -108,7 +108,7 @@ def _sample(
             status = fetch_status(address, timeout_s, credential=credential)
         except ObserveError:
             return None
-        return status if cluster.contains(address, status) else None
+        return status if cluster.contains(status) else None
 
     first = found.get(address)
     sampled = {first["identity"]: first} if isinstance(first, dict) else {}

@@ -58,19 +58,17 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
         "sessions": most_advanced.get("sessions", 0),
         "waiters": most_advanced.get("waiters", 0),
         "objects": most_advanced.get("objects", {}),
-        "founders": next(
-            (replica["founders"] for replica in statuses.values() if replica.get("founders")), {}
-        ),
+        "founders": next((replica["founders"] for replica in statuses.values() if replica["founders"]), {}),
         "cluster_version": max(versions, default=None),
         "upgrade": upgrade_hint(results) if is_applied and is_formed else None,
-        "access": most_advanced.get("access"),  # this and the next are absent before 0.3.0
+        "access": most_advanced.get("access"),
         "observed_for_s": most_advanced.get("observed_for_s"),
         "store_bytes": most_advanced.get("store_bytes", 0),
         "store_bytes_max": most_advanced.get("store_bytes_max", 0),
-        "store_limit_of": most_advanced.get("store_limit_of", []),  # absent in 0.1.0
+        "store_limit_of": most_advanced.get("store_limit_of", []),
         "store_outgrown": most_advanced.get("store_outgrown", {}),
         "fullness": most_advanced.get("fullness", "has_room"),
-        "prefixes_full": most_advanced.get("prefixes_full", 0),  # absent before 0.6.0
+        "prefixes_full": most_advanced.get("prefixes_full", 0),
         "replicas": [
             _unreachable_row(address, result, statuses.values())
             if isinstance(result, ObserveError)

@@ -1,7 +1,7 @@
 """Sums the load of tokens and clients over the replicas, since followers serve reads and subscriptions too.
 
 Invariants:
-  1. A replica that does not respond, or that runs a release before 0.6.0, is left out without an error.
+  1. A replica that does not respond is left out without an error.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ import msgpack
 import msgspec
 
 from raftcoord.protocol.errors import BadRequest
+from raftcoord.version import __version__
 
 PROTOCOL_VERSION: Final = 2
 MAGIC: Final = "raftcoord"
@@ -32,6 +33,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 class FrameError(BadRequest):
     """The peer sent a malformed frame. Its connection is closed."""
+
+
+def client_hello(kind: str, options: dict[str, Any]) -> list[Any]:
+    """Return a client's hello. It names the release, so that a later release can refuse it clearly."""
+    return [MAGIC, PROTOCOL_VERSION, kind, {**options, "release": __version__}]
 
 
 def encode_frame(message: Any) -> bytes:

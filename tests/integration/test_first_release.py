@@ -1,4 +1,4 @@
-"""Rolling upgrades under load: from 0.1.0 with authentication enabled afterward, and with a rollback."""
+"""Upgrades of real replicas: data of the first release, and rolling upgrades from the previous release."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import (
     Admin,
     AuthenticationFailed,
     Client,
     Queue,
     RaftcoordError,
-    Semaphore,
+    StoreFull,
     UnsupportedVersion,
     Variable,
     __version__,
     get_client,
 )
 from raftcoord.cli.app import run
-from raftcoord.client import follower_reads
 from raftcoord.protocol.versions import THIS_RELEASE
 from tests.integration.processes import CLI
 from tests.support.loopback import free_addresses
@@ -37,6 +37,7 @@ pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[2]
 SECRET: Final = "a secret that nobody guesses"
+SHORT_SECRET: Final = "short"
 FINALIZED: Final = f"The cluster is now at version {THIS_RELEASE.max_version}."
 
 WORK: Final = """
@@ -73,36 +74,26 @@ with Client(sys.argv[1], session_ttl="5m", timeout="2m") as client:
     print(number)
 """
 
-TAKE_ALL_LEASES: Final = """
+STORE: Final = """
 import sys
-from raftcoord import Client, Semaphore
+from raftcoord import Client, Queue, Variable
 
-with Client(sys.argv[1]):
-    semaphore = Semaphore(3, "partner")
-    print(sum(semaphore.acquire(0) for _ in range(8)))
-"""
-
-TAKE_GROUPED: Final = """
-import sys
-from raftcoord import Client, Queue
-
-with Client(sys.argv[1], session_ttl="5m", timeout="2m"):
-    events = Queue("events")
-    print(events.qsize(), len(list(events.items())), events.status().ready, events.status().delayed)
-    while events.qsize():
-        with events.claim_many(10) as batch:
-            print([claim.value for claim in batch])
-            for claim in batch:
-                claim.ack()
+with Client(sys.argv[1], timeout="1m"):
+    Variable("ballast").set(bytes(200_000))
+    for number in range(300):
+        Queue("orders").put(number)
 """
 
 
 class Deployment:
-    """Three replicas with configuration files as in the manual, each on an old release or this one."""
+    """Three replicas with configuration files as in the manual, each on any release."""
 
-    def __init__(self, directory: Path, old_release: str) -> None:
-        self.old_release = old_release
-        self._folder, self._old = directory, unpack(old_release, directory)
+    def __init__(self, directory: Path, created_by: str) -> None:
+        self.created_by, self._folder = created_by, directory
+        self._code = {__version__: ROOT}
+        for release in (created_by, PREVIOUS):
+            (directory / release).mkdir()
+            self._code[release] = unpack(release, directory / release)
         addresses = free_addresses(6)
         self._listen = dict(zip(("r1", "r2", "r3"), addresses[:3], strict=True))
         self._peers = dict(zip(self._listen, addresses[3:], strict=True))
@@ -112,18 +103,20 @@ class Deployment:
     def settings(self, name: str) -> str:
         return str(self._folder / f"{name}.toml")
 
-    def start(self, name: str, *lines: str, is_old: bool = False) -> None:
+    def start(self, name: str, *lines: str, release: str = __version__) -> None:
         """Start or restart a replica with these extra lines in its configuration file."""
         self.stop(name)
         peers = [f'{peer} = "{address}"' for peer, address in self._peers.items()]
         own = [f'name = "{name}"', f'data_dir = "{self._folder / name}"', f'listen = "{self._listen[name]}"']
         text = "\n".join([*own, 'ops_listen = ""', *lines, "[peers]", *peers])
         Path(self.settings(name)).write_text(text)
-        self._processes[name] = self.python(*CLI[1:], "serve", "--config", self.settings(name), is_old=is_old)
+        self._processes[name] = self.python(
+            *CLI[1:], "serve", "--config", self.settings(name), release=release
+        )
 
-    def python(self, *arguments: str, is_old: bool) -> subprocess.Popen[bytes]:
-        """Start Python with one of the two releases. Stderr, and a module's stdout, go to a log file."""
-        path = str(self._old if is_old else ROOT)
+    def python(self, *arguments: str, release: str = __version__) -> subprocess.Popen[bytes]:
+        """Start Python with a release. Stderr, and a module's stdout, go to a log file."""
+        path = str(self._code[release])
         with (self._folder / "output").open("ab") as output:
             return subprocess.Popen(
                 [sys.executable, *arguments],
@@ -138,6 +131,21 @@ class Deployment:
         if process is not None:
             process.terminate()
             assert process.wait(60) == 0, (self._folder / "output").read_text()[-3000:]
+
+    def start_all(self, *lines: str, release: str = __version__) -> None:
+        """Stop all replicas, and start them on a release. The cluster's first release also stores data."""
+        self.stop_all()
+        for name in self._listen:
+            self.start(name, *lines, release=release)
+        if release != self.created_by:
+            assert eventually(self.is_healthy, 30)
+            return
+        with self.python("-c", STORE, self.address, release=release) as writer:
+            assert writer.wait(60) == 0
+
+    def stop_all(self) -> None:
+        for name in self._listen:
+            self.stop(name)
 
     def wait_for_failure(self, name: str) -> str:
         """Wait until a replica exits with an error, and return the output of all processes."""
@@ -176,48 +184,40 @@ def command(site: Deployment, capsys: pytest.CaptureFixture[str], *words: str, i
     return output.out
 
 
-def count_follower_reads(client: Client) -> int:
-    """Write and read a variable repeatedly, and return how many reads were served by followers."""
-    variable, answered = Variable("x", client=client), 0
-    reads = client.aio.core.follower_reads
-    accept = reads._check_response
-
-    def counted(*arguments: Any) -> Any:
-        nonlocal answered
-        answer = accept(*arguments)
-        answered += answer is not None
-        return answer
-
-    reads._check_response = counted  # type: ignore[method-assign]
-    for number in range(200):
-        variable.set(number)
-        assert variable.get() == number
-    reads._check_response = accept  # type: ignore[method-assign]
-    return answered
-
-
 @pytest.mark.parametrize("site", ["0.1.0"], indirect=True)
-def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
-    site: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_full_store_of_first_release_with_short_secret_reaches_newest_version_and_enforces_auth(
+    site: Deployment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(follower_reads, "LEADER_FALLBACK_S", 1.0)  # retry the followers sooner
-    for name in ("r1", "r2", "r3"):
-        site.start(name, is_old=True)
-    assert eventually(site.is_healthy, 30)
-    program = site.python("-c", WORK, site.address, is_old=True)
+    """Follows "Upgrade with downtime" in `docs/operations/upgrades.md`."""
+    settings = f'secret = "{SHORT_SECRET}"', "snapshot_log_entries = 100"
+    site.start_all(*settings, release=site.created_by)
+    assert run(["--address", site.address, "status"]) != 0
+    assert "0.1.0, which is too old" in capsys.readouterr().out
+
+    site.start_all(*settings, "limits.store_bytes_max = 200_000")
+    with pytest.raises(UnsupportedVersion, match="raftcoord upgrade"), Client(site.address):
+        Variable("ballast").get()
+    for is_admin in (False, True):
+        shown = command(site, capsys, "status", "--wait-caught-up", "2m", is_admin=is_admin)
+        assert shown.startswith("DEGRADED: Clients of this release refuse to connect")
+        command(site, capsys, "backup", site.settings(f"backup-{is_admin}") + ".backup", is_admin=is_admin)
+    assert eventually(lambda: "The store is full" in command(site, capsys, "status"), 30)
+    assert FINALIZED in command(site, capsys, "upgrade", is_admin=True)
+    assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
+    with Client(site.address):
+        with pytest.raises(StoreFull):
+            Variable("more").set(1)
+        assert Variable("ballast").get() == bytes(200_000)
+        Variable("ballast").delete()
+        assert Queue("orders").get(batch=True) == [*range(300)]
+
+    for name in ("r3", "r2", "r1"):
+        site.start(name, f'secret = "{SECRET}"', f'secret_old = "{SHORT_SECRET}"')
+        assert eventually(site.is_healthy, 30)
+    program = site.python("-c", WORK, site.address)
     assert program.stdout is not None
     try:
         assert next(program.stdout) == b"1\n"
-        with Client(site.address, read_from_followers=True, set_as_default=False) as reader:
-            assert count_follower_reads(reader) == 0
-            for name in ("r3", "r2", "r1"):
-                site.start(name, f'secret = "{SECRET}"', 'secret_old = "none"')
-                assert eventually(site.is_healthy, 30)
-                count_follower_reads(reader)
-            assert eventually(lambda: count_follower_reads(reader) > 0, 30)
-        assert FINALIZED in command(site, capsys, "upgrade")
-        assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
-
         command(site, capsys, "auth", "observe", is_admin=True)
         assert "shop at 127.0.0.1 lacks a token" in command(site, capsys, "auth", "show", is_admin=True)
         assert run(["--address", site.address, "auth", "on", "--config", site.settings("r1")]) == 1
@@ -230,6 +230,7 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
         program.stdout.close()
     assert counted == [*range(2, len(counted) + 2)], "an increment was lost or applied twice"
 
+    counted.insert(0, 1)
     with Client(site.address, token=token) as client:
         # the kill may precede the print
         assert Variable("count", client=client).get() - counted[-1] in (0, 1)
@@ -239,8 +240,7 @@ def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
         assert Variable("count", client=client).add(1) > counted[-1]
     with pytest.raises(AuthenticationFailed, match="a token is required"), Client(site.address):
         pass
-    for name in ("r1", "r2", "r3"):
-        site.stop(name)
+    site.stop_all()
 
 
 def wait_for_jobs() -> None:
@@ -251,15 +251,17 @@ def wait_for_jobs() -> None:
 
 
 def check_rollback_is_refused(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
-    site.start("r3", is_old=True)
+    site.start("r3", release=PREVIOUS)
     assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
     site.start("r3")
     command(site, capsys, "status", "--wait-caught-up", "2m")
     assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
 
 
-def install_everywhere(site: Deployment, *, is_old: bool) -> None:
-    """Restart each replica with a release, and let it commit jobs as the leader."""
+def install_everywhere(
+    site: Deployment, release: str, wait_for_work: Callable[[], None] = wait_for_jobs
+) -> None:
+    """Restart each replica with a release, and let it commit work as the leader."""
     admin = Admin(site.address)
 
     def leads(name: str) -> bool:
@@ -270,24 +272,24 @@ def install_everywhere(site: Deployment, *, is_old: bool) -> None:
         return False
 
     for name in ("r3", "r2", "r1"):
-        site.start(name, "snapshot_log_entries = 100", is_old=is_old)
+        site.start(name, "snapshot_log_entries = 100", release=release)
         assert run(["--address", site.address, "status", "--wait-caught-up", "2m"]) == 0
         assert eventually(partial(leads, name), 60)
-        wait_for_jobs()
+        wait_for_work()
     releases = [status["version"] for status in admin.statuses().values()]
-    assert releases == [site.old_release if is_old else __version__] * 3
+    assert releases == [release] * 3
     assert eventually(lambda: admin.verify().same == ("r1", "r2", "r3"), 60)
 
 
 @contextlib.contextmanager
 def under_load(site: Deployment) -> Iterator[None]:
-    """Start the old release, run an old and a new worker during the block, and then check every job."""
-    for name in ("r1", "r2", "r3"):
-        site.start(name, is_old=True)
-    assert eventually(site.is_healthy, 30)
+    """Start the previous release, run a worker of each release during the block, and then check every job."""
+    site.start_all(release=site.created_by)
+    site.start_all(release=PREVIOUS)
     with Client(site.address, session_ttl="5m", timeout="2m"), contextlib.ExitStack() as stack:
         workers = {
-            name: site.python("-c", JOBS, site.address, name, is_old=name == "old") for name in ("old", "new")
+            name: site.python("-c", JOBS, site.address, name, release=name)
+            for name in (PREVIOUS, __version__)
         }
         for worker in workers.values():
             stack.enter_context(worker)
@@ -307,16 +309,6 @@ def under_load(site: Deployment) -> Iterator[None]:
         assert Queue("jobs").unfinished() == 0
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("site", ["0.7.0", "0.8.0"], indirect=True)
-def test_loaded_cluster_upgrades_and_rolls_back(site: Deployment) -> None:
-    with under_load(site):
-        install_everywhere(site, is_old=False)
-        install_everywhere(site, is_old=True)
-    for name in ("r1", "r2", "r3"):
-        site.stop(name)
-
-
 @pytest.mark.parametrize("site", ["0.15.0"], indirect=True)
 def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
     site: Deployment, capsys: pytest.CaptureFixture[str]
@@ -334,37 +326,39 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
 
     with under_load(site):
         check_groups_are_refused()
-        for is_old in (False, True, False):
-            install_everywhere(site, is_old=is_old)
+        for release in (__version__, PREVIOUS, __version__):
+            install_everywhere(site, release)
             check_groups_are_refused()
         assert FINALIZED in command(site, capsys, "upgrade")
         events: Queue[int] = Queue("events", group_limit=1)
         events.put_many([1, 2, 3], group="a")
         events.put(4, group="b")
         wait_for_jobs()
-        check_rollback_is_refused(site, capsys)
-    with site.python("-c", TAKE_GROUPED, site.address, is_old=True) as old_client:
-        assert old_client.communicate(timeout=60)[0] == b"4 4 2 0\n[1, 4]\n[2]\n[3]\n"
-    for name in ("r1", "r2", "r3"):
-        site.stop(name)
+        if THIS_RELEASE.first_releases[-1] == __version__:  # otherwise the previous release has this version
+            check_rollback_is_refused(site, capsys)
+    site.stop_all()
 
 
-@pytest.mark.parametrize("site", ["0.9.1"], indirect=True)
-def test_old_clients_outlast_rollback_finalized_upgrade_and_semaphore_configure(
+@pytest.mark.parametrize("site", ["0.1.0"], indirect=True)
+def test_client_of_previous_release_outlasts_rolling_upgrade_of_cluster_at_version_1(
     site: Deployment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with under_load(site):
-        partner = Semaphore("partner", 3)
-        for is_old in (False, True, False):
-            install_everywhere(site, is_old=is_old)
-            with pytest.raises(UnsupportedVersion):
-                partner.configure(max_leases=5)
-        assert FINALIZED in command(site, capsys, "upgrade")
-        for limit in (5, 1, 3, 4):
-            partner.configure(max_leases=limit)
-            wait_for_jobs()
-        check_rollback_is_refused(site, capsys)
-    with site.python("-c", TAKE_ALL_LEASES, site.address, is_old=True) as restarted:
-        assert restarted.communicate(timeout=60)[0] == b"4\n"
-    for name in ("r1", "r2", "r3"):
-        site.stop(name)
+    site.start_all(release=site.created_by)
+    site.start_all(release=PREVIOUS)
+    counted: list[int] = []
+
+    def wait_for_work() -> None:
+        assert program.stdout is not None
+        counted.extend(map(int, islice(program.stdout, 20)))
+
+    with site.python("-c", WORK, site.address, release=PREVIOUS) as program:
+        try:
+            wait_for_work()
+            install_everywhere(site, __version__, wait_for_work)
+            assert FINALIZED in command(site, capsys, "upgrade")
+            with Client(site.address):
+                wait_for_jobs()
+        finally:
+            program.kill()
+    assert counted == [*range(1, 81)], "an increment was lost or applied twice"
+    site.stop_all()

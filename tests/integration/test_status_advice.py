@@ -201,22 +201,12 @@ def test_advice_for_one_of_two_clusters_reaches_that_cluster(site):
         assert (code, "different clusters" in error) == (1, True)
 
 
-def test_member_add_from_an_older_member_has_a_placeholder_for_its_address(site):
-    if not is_in_git_history("0.7.0"):
-        pytest.skip("the git history of this checkout does not include release 0.7.0")
-    site.start("r1", "r1", code=unpack("0.7.0", site.directory), bootstrap="manual")
-    site.admin().init()
-    site.start("r2", "r1 r2", bootstrap="manual")
-    site.follow("member add", "--config", site.config("r2"), fill={"MEMBER_HOST:PORT": site.listen["r1"]})
-
-
-@pytest.mark.parametrize("release", [EARLIER[0], EARLIER[-1]])
-def test_wait_caught_up_gates_a_rolling_upgrade(site, release):
+def test_wait_caught_up_gates_a_rolling_upgrade(site):
+    release = EARLIER[-1]
     if not is_in_git_history(release):
         pytest.skip(f"the git history of this checkout does not include release {release}")
     code = unpack(release, site.directory)
-    # Release 0.1.0 has no TLS, which authentication with --config needs.
-    options = ("--address", site.listen["r1"]) if release == "0.1.0" else ("--config", site.config())
+    options = "--config", site.config()
     for name in site.peer:
         site.start(name, "r1 r2 r3", code=code)
     site.wait(*options)

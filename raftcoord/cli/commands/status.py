@@ -180,7 +180,7 @@ def _format_summary(summary: dict[str, Any]) -> str:
     checked = [
         f"{replica_label(row, summary['replicas'])} {uptime_text(row['disk_checked_ago_s'])} ago"
         for row in summary["replicas"]
-        if row.get("disk_checked_ago_s") is not None  # not reported by release 0.1.0
+        if row["reachable"] and row["disk_checked_ago_s"] is not None
     ]
     if checked:
         lines.append(f"disks checked: {', '.join(checked)}")

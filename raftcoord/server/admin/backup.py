@@ -7,8 +7,8 @@ Invariants:
   1. A backup contains every write that was acknowledged before its first request arrived. The leader commits
      an entry after that request, and the snapshot includes that entry.
   2. The file is closed on `backup_end`, after `IDLE_TIMEOUT_S` without a request, or at shutdown. If another
-     backup is requested, `PREEMPT_AFTER_S` without a request is enough. At most `BACKUPS_MAX` files are open,
-     because each may pin an old snapshot in disk space that the next snapshot needs.
+     backup is requested, a closed connection or `PREEMPT_AFTER_S` without a request is enough. At most
+     `BACKUPS_MAX` files are open, because each may pin an old snapshot in space that the next one needs.
   3. A file is never closed during a read.
 """
 
@@ -31,7 +31,6 @@ from raftcoord.version import __version__
 BACKUPS_MAX: Final = 1
 IDLE_TIMEOUT_S: Final = 60.0
 PREEMPT_AFTER_S: Final = 10.0  # a live client requests the next chunk immediately
-RECONNECT_GRACE_S: Final = 0.5  # release 0.1.0 reconnects before the first chunk
 RESPONSE_TIMEOUT_S: Final = 3.0  # respond this often, so that the client soon notices a crashed replica
 PIECE_BYTES: Final = 256 * 1024  # encoding and sending a larger chunk would delay other responses
 
@@ -127,8 +126,6 @@ class Backups:
 
     async def _begin(self, key: Key, requester: Requester) -> dict[str, Any] | None:
         """Start or poll a backup. Return the snapshot's metadata, or None while it is being written."""
-        if key not in self._backups and any(other.requester.closed for other in self._backups.values()):
-            await asyncio.sleep(RECONNECT_GRACE_S)
         backup = self._backups.get(key)
         if backup is None:
             self._close_abandoned()
@@ -189,8 +186,8 @@ class Backups:
         """Close idle backups to make way for a new backup: their clients may have been killed."""
         now = asyncio.get_running_loop().time()
         for key, backup in list(self._backups.items()):
-            grace_s = RECONNECT_GRACE_S if backup.requester.closed else PREEMPT_AFTER_S
-            if now - backup.last_request_at >= grace_s and not backup.readers:
+            is_idle = backup.requester.closed or now - backup.last_request_at >= PREEMPT_AFTER_S
+            if is_idle and not backup.readers:
                 self._close(key)
 
     def _postpone_expiry(self, key: bytes, backup: _Backup, requester: Requester) -> None:

@@ -113,12 +113,7 @@ class AgreedClock:
         times_ms, quorum = self._voter_times_ms()
         chosen_ms = self._choose_ms(times_ms, quorum)
         agreeing = sum(abs(time_ms - chosen_ms) < SKEW_LIMIT_MS for time_ms in times_ms)
-        # Releases before 0.4.0 report no clock, so there is nothing to wait for.
-        abstaining = sum(
-            member_id in self._voters and not report.wall_ms
-            for member_id, report in self._reports.of_peers().items()
-        )
-        return agreeing + abstaining >= quorum
+        return agreeing >= quorum
 
     def _refresh_voters(self) -> None:
         self._voters = self._engine.status().members(voters=True)
@@ -135,7 +130,7 @@ class AgreedClock:
         return times_ms, max(len(self._voters), len(times_ms)) // 2 + 1  # a leaving leader is no voter
 
     def _choose_ms(self, times_ms: list[int], quorum: int) -> int:
-        # With fewer clocks than a quorum, as among older releases, all that is left is to use those clocks.
+        # With fewer clocks than a quorum, all that is left is to use those clocks.
         earliest_ms, latest_ms = _bounds_ms(times_ms, min(quorum, len(times_ms)))
         return min(max(self._logged_ms(), earliest_ms), latest_ms)  # invariant 2
 

@@ -1,6 +1,6 @@
 """Health reports, which each replica sends to the leader.
 
-To report something new, add a field with a default to `Report`. Older releases omit or ignore it.
+To report something new, add a field with a default to `Report`. The previous release omits or ignores it.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         store_bytes_max: its configured store limit; 0 if it is not set.
         store_bytes_fit: its detected store limits, smallest first (`server/host/store_limit.py`).
         behind: whether it is still applying its log, and so should not become leader.
-        wall_ms: its wall clock, renewed periodically; 0 before release 0.4.0 (`agreed_clock.py`).
-        sync_ms: its p80 fsync latency, or the median before release 0.6.0; 0 if unknown (`fsync_latency.py`).
+        wall_ms: its wall clock, renewed periodically (`agreed_clock.py`).
+        sync_ms: its p80 fsync latency; 0 if unknown (`fsync_latency.py`).
     """
 
     release: str = ""
@@ -54,7 +54,7 @@ _decode: Final = msgspec.msgpack.Decoder(Report).decode
 
 
 def has_applied(report: bytes) -> bool:
-    """Whether an encoded report says that the replica has applied its log. Assumed for release 0.1.0."""
+    """Whether an encoded report says that the replica has applied its log."""
     try:
         return bool(report) and not _decode(report).behind
     except msgspec.DecodeError:

@@ -387,7 +387,7 @@ def _restart_ms(schedule: Any, times: Any, now_ms: int) -> int | None:
     ahead_ms = schedule.last_ms - now_ms
     if ahead_ms <= SKEW_LIMIT_MS:
         return None
-    # Clients of release 0.2.0 follow the marker by their own clocks, and would enqueue its runs again.
+    # A stored marker means that clients enqueued runs too, so the record of fired runs is incomplete.
     fired_ms = None if schedule.has_marker else schedule.fired_until_ms(now_ms)
     if fired_ms is None or fired_ms >= schedule.last_ms:  # no run is known to have been skipped
         return now_ms if ahead_ms > AHEAD_MS_MAX else None

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from raftcoord.peers.dialling import DialAttempt
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol import authentication
+from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.authentication import ClientAuthExchange
+from raftcoord.runtime.tls import TlsError
 from tests.simulation.broken.registry import patched, variant
 
 
@@ -26,7 +29,11 @@ def client_skips_replica_proof() -> Iterator[None]:
 @variant
 def identity_revealed_before_authentication() -> Iterator[None]:
     """A replica reveals its identity and its peers' addresses before the peer has authenticated."""
-    with patched(Handshake, requires_preauth=property(lambda self: False)):
+
+    def broken(self: Handshake, *, certificate: bytes = b"") -> bytes:
+        return self.make_hello("", certificate=certificate)[0]
+
+    with patched(Handshake, make_anonymous_hello=broken):
         yield
 
 
@@ -48,9 +55,9 @@ def replicas_ignore_certificates() -> Iterator[None]:
     """Replicas do not compare the certificate that one presented with the certificate that the other saw."""
     check = Handshake.check_certificate
 
-    def broken(self: Any, hello: Any, certificate: bytes, *, wants_tls: bool) -> None:
+    def broken(self: Any, hello: Any, certificate: bytes) -> None:
         if not certificate:
-            check(self, hello, certificate, wants_tls=wants_tls)
+            check(self, hello, certificate)
 
     with patched(Handshake, check_certificate=broken):
         yield
@@ -58,11 +65,14 @@ def replicas_ignore_certificates() -> Iterator[None]:
 
 @variant
 def replicas_fall_back_to_plaintext() -> Iterator[None]:
-    """Two replicas that support TLS fall back to plaintext when TLS fails."""
-    check = Handshake.check_certificate
+    """A replica falls back to plaintext when TLS fails."""
+    open_connection = DialAttempt._open
 
-    def broken(self: Any, hello: Any, certificate: bytes, *, wants_tls: bool) -> None:
-        check(self, hello, certificate, wants_tls=False)
+    async def broken(self: Any, ip: str, protocol: Any) -> None:
+        try:
+            await open_connection(self, ip, protocol)
+        except TlsError:
+            await self._network.connect(lambda: protocol, ip, parse_address(self._address)[1])
 
-    with patched(Handshake, check_certificate=broken):
+    with patched(DialAttempt, _open=broken):
         yield

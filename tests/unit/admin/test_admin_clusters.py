@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -23,8 +22,6 @@ from tests.support.autojump_loop import LoopClock, until
 from tests.support.server_harness import make_config, serving_three
 
 pytestmark = pytest.mark.slow
-
-Status = dict[str, Any]
 
 
 @asynccontextmanager
@@ -113,40 +110,11 @@ async def test_admin_does_not_mistake_restored_copy_for_member_at_same_address(t
         assert (address, answer.keys()) == (copy.config.listen, {"before", "after"})
 
 
-async def test_status_grouping_separates_clusters_without_reported_initial_members(tmp_path: Path) -> None:
-    """Release 0.1.0 does not report its initial members."""
+async def test_status_grouping_separates_clusters_by_initial_members(tmp_path: Path) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
-        everyone = {one.config.listen: one.status() for one in (copy, *servers)}
-        silent = {address: without_initial_members(status) for address, status in everyone.items()}
-        for statuses in (
-            everyone,
-            silent,
-            {**everyone, **{one.config.listen: silent[one.config.listen] for one in servers[:1]}},
-            {**everyone, copy.config.listen: silent[copy.config.listen]},
-        ):
-            found = [set(cluster.statuses) for cluster in group_by_cluster(statuses)]
-            assert sorted(found, key=len) == [{copy.config.listen}, {one.config.listen for one in servers}]
-        followers = [one for one in servers if not one.frontend.is_serving]
-        alone = {one.config.listen: silent[one.config.listen] for one in (copy, *followers)}
-        assert len(group_by_cluster(alone)) == 2  # the copy is a leader that does not know this replica
-
-
-def without_initial_members(status: Status) -> Status:
-    return {key: value for key, value in status.items() if key != "founders"}
-
-
-async def test_status_grouping_keeps_one_cluster_across_releases_and_disconnects(tmp_path: Path) -> None:
-    async with serving_three(tmp_path) as servers:
-        statuses = {one.config.listen: one.status() for one in servers}
-        for address in statuses:
-            statuses[address] = without_initial_members(statuses[address])
-            assert len(group_by_cluster(statuses)) == 1
-        [leader] = [one for one in servers if one.frontend.is_serving]
-        [lost, other] = [one for one in servers if one is not leader]
-        await lost.stop(graceful=False)
-        await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))
-        statuses |= {one.config.listen: without_initial_members(one.status()) for one in (leader, other)}
-        assert len(group_by_cluster(statuses)) == 1  # the leader has heard from this replica before
+        statuses = {one.config.listen: one.status() for one in (copy, *servers)}
+        found = [set(cluster.statuses) for cluster in group_by_cluster(statuses)]
+        assert found == [{copy.config.listen}, {one.config.listen for one in servers}]
 
 
 async def test_status_grouping_omits_unbootstrapped_replica(tmp_path: Path) -> None:

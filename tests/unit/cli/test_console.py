@@ -88,6 +88,9 @@ def replica(**changes: Any) -> dict[str, Any]:
         "standing": "voter",
         "peers": [],
         "missing": [],
+        "ends_with_owner": False,
+        "secret_flaw": "",
+        "warnings": [],
         **changes,
     }
 
@@ -121,6 +124,7 @@ HEALTHY: dict[str, Any] = {
     "store_bytes": 1,
     "store_bytes_max": 100,
     "upgrade": None,
+    "cluster_version": 8,
     "access": "closed",
     "reachable": 1,
     "store_outgrown": {},

@@ -14,6 +14,7 @@ from raftcoord.console.catch_up import catch_up_problems
 from raftcoord.console.commands import DEFAULT_FORMATTER
 from raftcoord.console.health import find_problems, verdict_line
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import OLDEST_SERVED_VERSION
 from tests.support.autojump_loop import run, until
 from tests.support.server_harness import leader_and_followers, serving_three
 
@@ -71,9 +72,7 @@ async def test_voter_that_receives_nothing_degrades_cluster_until_link_is_repair
         ({"out_of_sync_s": 60, "leader": None, "standing": "learner"}, "HEALTHY"),
         ({"out_of_sync_s": 60, "leader": None, "standing": "joining"}, "HEALTHY"),
         ({"out_of_sync_s": 6}, "has been behind the leader for 6 s"),
-        # Releases before 0.6.0 do not report `out_of_sync_s`.
-        ({"leader": None}, "receives nothing from the leader"),
-        ({"leader": None, "uptime_s": 1}, "HEALTHY"),
+        ({"out_of_sync_s": 6, "leader": None}, "receives nothing from the leader"),
         ({}, "HEALTHY"),
     ],
 )
@@ -81,8 +80,7 @@ def test_only_lastingly_unready_voter_counts(
     healthy: Statuses, changes: dict[str, Any], expected: str
 ) -> None:
     leader, follower, other = healthy
-    old = {key: value for key, value in follower.items() if key not in ("out_of_sync_s", "prefixes_full")}
-    assert expected in verdict(leader, {**old, "ready": False, **changes}, other)
+    assert expected in verdict(leader, {**follower, "ready": False, **changes}, other)
 
 
 @pytest.mark.parametrize(
@@ -167,3 +165,14 @@ def test_lag_ignores_entries_committed_between_two_statuses(
         }
     )
     assert [row["lag"] for row in summary["replicas"]] == [0, lag]
+
+
+@pytest.mark.parametrize("version", range(1, OLDEST_SERVED_VERSION + 1))
+def test_version_that_clients_refuse_degrades_cluster_and_names_the_remedy(
+    healthy: Statuses, version: int
+) -> None:
+    summary = summarize({f"h:{n}": {**each, "cluster_version": version} for n, each in enumerate(healthy)})
+    [problem] = find_problems(summary, DEFAULT_FORMATTER)
+    assert problem.command == "raftcoord upgrade"
+    expected = "HEALTHY" if version == OLDEST_SERVED_VERSION else "DEGRADED: Clients of this release refuse"
+    assert verdict_line(summary, [problem]).startswith(expected)

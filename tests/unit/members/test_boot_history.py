@@ -7,10 +7,8 @@ import contextlib
 import random
 from collections.abc import AsyncIterator
 
-import msgpack
 import pytest
 
-from raftcoord.members.peer_hello import encode_hello, parse_hello
 from raftcoord.storage.boot_history import BOOT_IDS_MAX, REPLICAS_MAX, BootHistory
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
@@ -187,26 +185,6 @@ async def test_boot_id_relay_does_not_confirm_rolled_back_copy() -> None:
         await let_pass(10)
         assert not c.engine._elections.is_active
         assert b.engine._recovered.boot_history.last_boot_of("c") == known
-
-
-async def test_boot_id_relay_skips_peers_of_first_release() -> None:
-    """They would close the connection on an unknown message type."""
-    async with _two_down_with_broken_link() as (_five, a, _b, c):
-        c.network.unreachable.add(a.address)
-        await c.start()
-        engine = c.engine
-        profile = parse_hello(a.engine._transport.handshake.make_hello("c")[0])
-        fields = msgpack.unpackb(encode_hello(profile))
-        del fields["witness"]
-        engine._configuration.address_book.record_hello(parse_hello(msgpack.packb(fields)))
-        engine._outbox.waiting.clear()
-        engine._configuration.boot_id_relay._announce_at = 0.0
-        engine._configuration.boot_id_relay.announce_boot_id(["a"])
-        assert not engine._outbox.waiting
-        engine._configuration.address_book.record_hello(profile)
-        engine._configuration.boot_id_relay._announce_at = 0.0
-        engine._configuration.boot_id_relay.announce_boot_id(["a"])
-        assert [peer for peer, _ in engine._outbox.waiting] == ["a"]
 
 
 def test_rollback_detection_follows_each_boot_that_a_peer_has_seen() -> None:

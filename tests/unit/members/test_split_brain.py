@@ -356,14 +356,8 @@ async def restored_twice() -> AsyncIterator[tuple[Member, list[Member]]]:
         yield first, others
 
 
-@pytest.mark.parametrize("has_preauth", [True, False])
-async def test_second_restore_refuses_to_start_while_quorum_of_first_runs(
-    has_preauth: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_second_restore_refuses_to_start_while_quorum_of_first_runs() -> None:
     async with restored_twice() as (second, others):
-        if not has_preauth:  # as in releases before 0.3.0
-            parse = peer_link.parse_hello  # type: ignore[attr-defined]
-            monkeypatch.setattr(peer_link, "parse_hello", lambda raw: replace(parse(raw), proves_first=False))
         for member in others:
             await member.start(with_counter(1))
         await let_pass(LONG_S)

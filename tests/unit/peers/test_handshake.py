@@ -8,6 +8,7 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
+from raftcoord import __version__
 from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
@@ -74,10 +75,12 @@ def greet(dialer: Side, acceptor: Side) -> None:
     first, _ = dialer.handshake.make_hello(acceptor.name)
     acceptor.handshake.check_hello(parse_hello(first))
     second, _ = acceptor.handshake.make_hello(dialer.name)
-    proof = acceptor.handshake.proof(b"acceptor", first, second)
+    proof = acceptor.handshake.proofs(b"acceptor", first, second)
     dialer.handshake.check_hello(parse_hello(second))
     dialer.handshake.check_proof(b"acceptor", first, second, proof)
-    acceptor.handshake.check_proof(b"dialer", first, second, dialer.handshake.proof(b"dialer", first, second))
+    acceptor.handshake.check_proof(
+        b"dialer", first, second, dialer.handshake.proofs(b"dialer", first, second)
+    )
     dialer.handshake.admit_peer(parse_hello(second))
     acceptor.handshake.admit_peer(parse_hello(first))
 
@@ -169,7 +172,7 @@ def test_peer_handshake_proof_cannot_be_replayed_or_reflected() -> None:
     a, b = Side("a"), Side("b")
     first, _ = a.handshake.make_hello("b")
     second, _ = b.handshake.make_hello("a")
-    proof = a.handshake.proof(b"dialer", first, second)
+    proof = a.handshake.proofs(b"dialer", first, second)
     b.handshake.check_proof(b"dialer", first, second, proof)
     third, _ = b.handshake.make_hello("a")
     for replayed in (
@@ -253,6 +256,8 @@ def test_stored_initial_members_override_configured_peers() -> None:
         {"names": ["n"] * 65},
         {"members": {"a": 1}},
         {"epoch": None},
+        {"release": 17},
+        {"release": "\x1b[2J"},
     ],
     ids=str,
 )
@@ -267,11 +272,24 @@ def test_peer_hello_ignores_unknown_fields() -> None:
     assert parse_hello(msgpack.packb({**msgpack.unpackb(packed), "more": 1})) == parse_hello(packed)
 
 
-def test_peer_hello_of_first_release_treats_all_known_peers_as_voters() -> None:
+def test_peer_hello_names_the_release_only_after_authentication() -> None:
+    handshake = Side("a").handshake
+    assert parse_hello(handshake.make_hello("b")[0]).release == __version__
+    assert parse_hello(handshake.make_probe_hello()).release == __version__
+    assert parse_hello(handshake.make_anonymous_hello()).release == ""
+
+
+def test_peer_hello_of_previous_release_has_no_release() -> None:
     fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
-    assert fields.pop("voters") == [*NAMES]
-    fields["addresses"] = {"b": "b:1"}
-    assert parse_hello(msgpack.packb(fields)).voters == ["a", "b"]
+    del fields["release"]
+    assert parse_hello(msgpack.packb(fields)).release == ""
+
+
+def test_peer_hellos_have_the_flags_that_previous_release_needs() -> None:
+    handshake = Side("a").handshake
+    for packed in (handshake.make_anonymous_hello(), handshake.make_hello("b")[0]):
+        fields = msgpack.unpackb(packed)
+        assert fields["witness"] is fields["knows_tls"] is fields["proves_first"] is True
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb(None), b"\x81"])

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import pytest
 from msgspec.structs import replace
 
@@ -44,29 +43,13 @@ async def test_peer_handshake_detects_man_in_the_middle(tls: bool) -> None:
     await listen(relay_address, lambda: Relay(own, tls=tls), certificate)
     await b.start()
     await a.start()
-    await until(lambda: "a man in the middle" in (a.transport.last_error("b") or ""))
+    await until(lambda: ("a man in the middle" if tls else "TlsError") in (a.transport.last_error("b") or ""))
     await let_pass(5)
     assert a.events == b.events == []
 
 
-def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a replica handshake like release 0.1.0."""
-    make = node.handshake.make_hello
-
-    def make_profile(*arguments: Any, **options: Any) -> tuple[bytes, int]:
-        packed, epoch = make(*arguments, **options)
-        fields = msgpack.unpackb(packed)
-        for name in ("knows_tls", "wants_tls", "certificate", "witness", "proves_first"):
-            del fields[name]
-        return msgpack.packb(fields), epoch
-
-    monkeypatch.setattr(node.handshake, "make_hello", make_profile)
-    node.ignore_blank_profiles()
-    monkeypatch.setattr(node.handshake, "check_certificate", lambda *_, **__: None)
-
-
 class PlainNetwork(LoopNetwork):
-    """The network layer of release 0.1.0."""
+    """A network layer without TLS."""
 
     async def listen(self, factory: Any, host: str, port: int, *options: Any) -> Any:
         return await super().listen(factory, host, port)
@@ -75,16 +58,14 @@ class PlainNetwork(LoopNetwork):
         return await super().connect(factory, host, port)
 
 
-@pytest.mark.parametrize("old", ["a", "b"])
-async def test_peer_of_first_release_connects_in_plaintext(
-    addresses: dict[str, str], old: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    networks = {old: PlainNetwork()}
-    nodes = {name: Node(name, addresses, network=networks.get(name)) for name in "ab"}
-    as_first_release(nodes[old], monkeypatch)
-    for node in nodes.values():
+async def test_dialer_never_falls_back_to_plaintext(addresses: dict[str, str]) -> None:
+    a = Node("a", addresses)
+    b = Node("b", {**addresses, "a": free_address()}, network=PlainNetwork())
+    for node in (b, a):
         await node.start()
-    await until(lambda: all(node.up for node in nodes.values()))
+    await let_pass(5)
+    assert a.events == b.events == []
+    assert "TlsError" in (a.transport.last_error("b") or "")
 
 
 def write_certificate(directory: Path) -> TlsFiles:

@@ -204,7 +204,6 @@ def test_agreed_clock_ignores_learner_clocks() -> None:
     leader.off_ms = HOUR_MS
     leader.hear(0)
     leader.peers |= {name: Report(wall_ms=leader.true_ms + HOUR_MS) for name in ("r4", "r5")}
-    leader.peers |= {name: Report(release="0.3.0") for name in ("r6", "r7")}
     leader.agreed.poll()
     assert not leader.agreed.is_confirmed()
     assert leader.agreed.now_ms() == leader.true_ms
@@ -219,12 +218,6 @@ def test_follower_sends_fresh_clock_report_to_new_leader() -> None:
     replica.leader_term += 1
     replica.agreed.poll()
     assert replica.reported_ms == BEGIN_MS + 900
-
-
-def test_new_leader_does_not_wait_for_clock_report_from_old_release() -> None:
-    leader = Leader()
-    leader.peers = {"r2": Report(release="0.3.0")}
-    assert leader.timekeeper.prepare()
 
 
 @pytest.mark.parametrize(

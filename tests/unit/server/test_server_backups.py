@@ -21,7 +21,6 @@ from raftcoord.server.admin.backup import (
     IDLE_TIMEOUT_S,
     PIECE_BYTES,
     PREEMPT_AFTER_S,
-    RECONNECT_GRACE_S,
 )
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.snapshot.file_format import read_chunks
@@ -156,17 +155,8 @@ async def test_backup_of_disconnected_client_is_preempted_after_reconnect_grace(
         await operator.close()
         began = asyncio.get_running_loop().time()
         await begin(await RawClient.observer(server), KEY)
-        assert asyncio.get_running_loop().time() - began < 2 * RECONNECT_GRACE_S
+        assert asyncio.get_running_loop().time() - began < 1
         await (await RawClient.observer(server)).ask([-1, "backup_end", KEY])
-    # Release 0.1.0 starts a backup on one connection and reads it on the next, so others must wait.
-    operator = await RawClient.observer(server)
-    await begin(operator, key(9))
-    await operator.close()
-    other = asyncio.create_task((await RawClient.observer(server)).ask([-1, "backup_begin", KEY]))
-    await let_pass(RECONNECT_GRACE_S / 2)
-    operator = await RawClient.observer(server)
-    assert (await operator.ask([-1, "backup_read", key(9), 0]))[1] == Code.OK
-    assert (await other)[1] == Code.REFUSED
 
 
 async def test_backup_starts_only_on_leader_but_survives_leadership_transfer(

@@ -16,11 +16,10 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.permissions import Permissions
-from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.replica import ReplicaServer
 from tests.support.autojump_loop import let_pass, until
-from tests.support.server_harness import NAME, VALUE, RawClient, serving, serving_three, session_options
+from tests.support.server_harness import NAME, VALUE, RawClient, serving, session_options
 from tests.support.token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 FIRST, SECOND = b"1" * 16, b"2" * 16
@@ -144,16 +143,6 @@ async def test_detach_requires_session_but_no_permission(server: ReplicaServer) 
         assert await client.ask([-9, "detach", close]) == DETACHED
     await asked(admin, "token_remove", "nobody")
     assert await client.rest() == []
-
-
-async def test_detach_requires_cluster_version_4(tmp_path: Path) -> None:
-    older = Release("0.3.0", THIS_RELEASE.first_releases[:3])
-    async with serving_three(tmp_path, (older,) * 3) as servers:
-        [leader] = [server for server in servers if server.frontend.is_serving]
-        client = await RawClient.connect(leader)
-        assert "crowded" not in (await attach(client, FIRST))[1]
-        assert (await client.ask([-9, "detach", 0]))[1] == Code.UPGRADE_NEEDED
-        assert (await client.ask([-1, "keep_alive"]))[1] == Code.OK
 
 
 async def test_optional_pooled_sessions_leave_capacity_for_other_clients(

@@ -157,14 +157,6 @@ async def test_follower_read_times_out_when_leader_ignores_read_index(
         assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
-async def test_follower_read_is_rejected_when_leader_lacks_read_index_support(
-    servers: list[ReplicaServer],
-) -> None:
-    _, follower, session, reader = await reading(servers)
-    follower._engine._configuration.address_book.relay_capable.clear()  # as if all replicas ran release 0.1.0
-    assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
-
-
 def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     """Make a replica hold back all further messages of this kind, and return the list that collects them."""
     held: list[tuple[Any, ...]] = []

@@ -15,12 +15,10 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftcoord import Admin, aio
-from raftcoord.console.viewer import Viewer
+from raftcoord import aio
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.values import pack_name
-from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, Role, TurnEvents
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.runtime.tls import client_context
@@ -127,16 +125,6 @@ async def test_queue_operations_keep_released_metric_labels(
     counts = {key[1]: count for key, count in values.items() if key[0] == "raftcoord_operations_total"}
     assert {name: counts[name] for name in counts if name.startswith("queue_")} == writes | others
     assert set(re.findall(r"'operation': '(queue_\w+)'", caplog.text)) == set(writes)
-
-
-async def test_ui_queue_listing_on_older_cluster_counts_no_errors(tmp_path: Path) -> None:
-    release = Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:4])
-    async with (
-        serving(tmp_path, release=release) as server,
-        aio.Client(server.config.listen, set_as_default=False) as client,
-    ):
-        await Viewer(client, Admin(server.config.listen)).items(NAME)
-        assert {code for _, code in server.metrics.operations} == {0}
 
 
 async def test_ops_port_rejects_plaintext_bearer_token_beyond_loopback(

@@ -8,7 +8,6 @@ import pytest
 
 from raftcoord import ClientState, aio
 from raftcoord.objects.variable.operations import Get
-from raftcoord.protocol.versions import THIS_RELEASE, UPLOAD_ACKS_SINCE, Release
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.read_index import LeaderReadRounds
 from tests.support.autojump_loop import let_pass, until
@@ -34,19 +33,11 @@ async def test_client_waits_only_as_long_as_the_followers_would(
         assert await read == 1
 
 
-@pytest.mark.parametrize(
-    ("version", "notify", "notices"),
-    [
-        (UPLOAD_ACKS_SINCE, True, (3, 4, 5)),
-        (UPLOAD_ACKS_SINCE, False, (0,)),
-        (UPLOAD_ACKS_SINCE - 1, True, (0,)),
-    ],
-)
+@pytest.mark.parametrize(("notify", "notices"), [(True, (3, 4, 5)), (False, (0,))])
 async def test_notices_are_spaced_and_reach_only_clients_that_expect_them(
-    tmp_path, monkeypatch, version, notify, notices
+    tmp_path, monkeypatch, notify, notices
 ):
-    release = Release("an earlier release", THIS_RELEASE.first_releases[:version])
-    async with serving(tmp_path, release=release, heartbeat_ms=75, election_timeout_ms=400) as server:
+    async with serving(tmp_path, heartbeat_ms=75, election_timeout_ms=400) as server:
         idle, client = await RawClient.connect(server), await RawClient.connect(server)
         await idle.hello("session", session_options(b"i" * 16) | {"notify": notify})
         await client.hello("session", session_options() | {"notify": notify})
