@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
 from typing import Any, ClassVar
 
 from raftcoord import aio
@@ -10,7 +9,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.dask.client_end import until_closed
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import seconds
-from raftcoord.protocol.errors import NotConnected
+from raftcoord.protocol.errors import NoAnswer, NotConnected
 from raftcoord.protocol.public import public
 from raftcoord.sync.client import SyncClientBase
 
@@ -37,10 +36,10 @@ class Event(DaskHandle[aio.Event]):
             timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely.
 
         Raises:
-            TimeoutError: the timeout is None or 0, and no replica responded within `raftcoord.timeout`.
+            TimeoutError: no replica responded within `raftcoord.timeout`, after any timeout of this call.
         """
         timeout_s = seconds(timeout)
-        wait = _is_set_in_time(self._object.wait(timeout_s), timeout_s)
+        wait = _is_set_in_time(self._object, timeout_s)
         return self._run(until_closed(self._ending_client(), timeout_s, wait, is_test=True))
 
     def set(self) -> Any:
@@ -68,13 +67,13 @@ class Event(DaskHandle[aio.Event]):
         return self._run(self._object.is_set())
 
 
-async def _is_set_in_time(wait: Coroutine[Any, Any, bool], timeout_s: float | None) -> bool:
+async def _is_set_in_time(event: aio.Event, timeout_s: float | None) -> bool:
     try:
-        return await wait
-    except NotConnected:
-        if not timeout_s:
-            raise  # a caller of plain `wait()` would ignore False and proceed
-        return False
+        return await event.wait(timeout_s)
+    except NotConnected as error:
+        if not timeout_s or isinstance(error, NoAnswer):  # `raftcoord.timeout` has passed already
+            raise
+    return await event.is_set()  # the first session may take longer to open than a short wait
 
 
 async def _without_result(call: Any) -> None:

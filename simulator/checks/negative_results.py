@@ -13,8 +13,7 @@ Not checked here:
 Checked invariants:
   1. A call reports that its object was not ready only if, during the call, the cluster found that for a
      request of the same process to the same kind of object.
-  2. As an exception, `acquire` and `wait` return False once an outage has outlasted their grace period or
-     their session.
+  2. As an exception, `acquire` returns False once an outage has outlasted its grace period or its session.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ _LABELS: Final = {
     }.items()
     for kind in kinds.split()
 }
-_FALSE_IN_OUTAGE: Final = frozenset({"lock", "semaphore", "event", "latch"})
+_FALSE_IN_OUTAGE: Final = frozenset({"lock", "semaphore"})
 _NOT_READY: Final = frozenset({Code.UNSET, Code.EMPTY, Code.FULL, Code.HELD, Code.CLOSED})
 _GRACE_S_MIN: Final = 0.99 * CANCEL_GRACE_S
 
@@ -137,7 +136,7 @@ class NegativeResults:
         elif not (
             record.was_not_ready
             or isinstance(record.result, BarrierBroken)
-            or (is_false and labels[0] == "limit")
+            or (is_false and labels[0] in ("limit", "event", "latch"))
         ):
             return False
         return not any(
@@ -154,8 +153,10 @@ class NegativeResults:
 
 
 def _says_not_ready(call: Call, code: int, payload: Any) -> bool:
-    if call.operation.label == "queue_unfinished":
+    if call.operation.label in ("queue_unfinished", "latch_left"):
         return code == Code.OK and bool(payload)
+    if call.operation.label == "event_is_set":
+        return code == Code.OK and not payload
     if call.operation.label == "barrier_arrive" and call.rejections:
         return True  # a busy leader turned the party away, so it did not arrive in time
     return code in _NOT_READY

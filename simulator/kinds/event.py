@@ -108,7 +108,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
 
 
 def _operations(record: Record) -> Iterator[search.Operation]:
-    """An outage may cause False from a timed wait, so `checks/negative_results.py` checks that result."""
+    """`checks/negative_results.py` checks False from a timed wait."""
     if record.outcome is Outcome.FAILED:
         return
     if record.kind == "event_set":

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
+import dask
 import pytest
 from distributed import Client, worker_client
 
@@ -363,7 +364,8 @@ def test_dask_calls_honor_timeouts_when_cluster_is_unreachable(
             get(timeout=timeout, callback_timeout=callback_timeout)
     with pytest.raises(TimeoutError):
         Variable(name, address=refused_address).set(1, timeout="300ms")
-    assert Event(name, address=refused_address).wait(timeout="300ms") is False
+    with dask.config.set({"raftcoord.timeout": "300ms"}), pytest.raises(TimeoutError):
+        Event(name, address=refused_address).wait(timeout="300ms")
     for lock in (
         Lock(name, address=refused_address),
         Semaphore(1, name, address=refused_address),

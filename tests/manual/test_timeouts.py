@@ -51,6 +51,8 @@ def calls_that_raise(client: Client) -> dict[str, Callable[[], object]]:
         "claims": lambda: list(queue.claims(timeout=SHORT)),
         "join": lambda: queue.join(timeout=SHORT),
         "hold": lambda: enter(Lock("lock").hold(timeout=SHORT)),
+        "Event.wait": lambda: Event("event").wait(timeout=SHORT),
+        "Latch.wait": lambda: Latch("latch", 1).wait(timeout=SHORT),
         "Barrier.wait": lambda: Barrier("barrier", 2).wait(timeout=SHORT),
         "RateLimit.acquire": lambda: RateLimit("limit", 1, per="1s").acquire(timeout=SHORT),
     }
@@ -59,8 +61,6 @@ def calls_that_raise(client: Client) -> dict[str, Callable[[], object]]:
 RETURN_FALSE: dict[str, Callable[[], object]] = {
     "Lock.acquire": lambda: Lock("lock").acquire(timeout=SHORT),
     "Semaphore.acquire": lambda: Semaphore("semaphore", 2).acquire(timeout=SHORT),
-    "Event.wait": lambda: Event("event").wait(timeout=SHORT),
-    "Latch.wait": lambda: Latch("latch", 1).wait(timeout=SHORT),
 }
 CONTINUE: dict[str, Callable[[], object]] = {
     "put": lambda: Queue("later").put(1),

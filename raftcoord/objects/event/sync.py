@@ -39,6 +39,10 @@ class Event(SyncHandle):
 
         Args:
             timeout: how long to wait; None waits indefinitely, and 0 does not wait.
+
+        Raises:
+            NoAnswer: no leader responded within `timeout`, nor to one more read with the client's default
+                timeout, so the event may be set.
         """
         return self._client.run(self._aio.wait(timeout))
 

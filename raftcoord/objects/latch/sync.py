@@ -86,6 +86,8 @@ class Latch(SyncHandle):
         Raises:
             InconsistentCount: the latch has a different initial count (a ValueError).
             LatchDeleted: the latch was deleted during the wait (a RuntimeError).
+            NoAnswer: no leader responded within `timeout`, nor to one more read with the client's default
+                timeout, so the latch may be open.
         """
         return self._client.run(self._aio.wait(timeout))
 
