@@ -1,4 +1,4 @@
-"""`require_address` and RAFTCOORD_REQUIRE_ADDRESS forbid finding or starting a local cluster."""
+"""`require_address`, RAFTCOORD_REQUIRE_ADDRESS and a broken address variable forbid a local cluster."""
 
 from __future__ import annotations
 
@@ -63,3 +63,44 @@ def test_celery_and_dramatiq_honor_require_address_variable() -> None:
 def test_dask_honors_require_address_variable() -> None:
     with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
         SharedClients().addresses(None, None)
+
+
+WAYS_TO_CONNECT = {
+    "blocking": lambda: Client(set_as_default=False),
+    "asyncio": lambda: aio.Client(set_as_default=False).find_cluster(),
+    "brokers": _default_address,
+    "dask": lambda: SharedClients().addresses(None, None),
+}
+
+
+@pytest.mark.parametrize("connect", WAYS_TO_CONNECT.values(), ids=WAYS_TO_CONNECT)
+@pytest.mark.parametrize(
+    ("name", "value", "problem"),
+    [
+        ("RAFTCOORD_ADDRESS", "", "is empty"),
+        ("RAFTCOORD_ADDRESS_FILE", " ", "is empty"),
+        ("RAFTCOORD_ADRESS", CONFIGURED, "is set, but not RAFTCOORD_ADDRESS:"),
+        ("RAFTCOORD_ADDR", CONFIGURED, "is set, but not RAFTCOORD_ADDRESS:"),
+        ("RAFTCOORD_ADDRESSES", CONFIGURED, "is set, but not RAFTCOORD_ADDRESS:"),
+        ("RAFT_COORD_ADDRESS", CONFIGURED, "is set, but not RAFTCOORD_ADDRESS:"),
+        ("RAFTCOORD_ADRESS_FILE", "addresses", "is set, but not RAFTCOORD_ADDRESS_FILE:"),
+    ],
+)
+def test_empty_or_misspelled_variable_forbids_local_cluster(monkeypatch, connect, name, value, problem):
+    monkeypatch.delenv("RAFTCOORD_REQUIRE_ADDRESS")
+    monkeypatch.setenv(name, value)
+    with pytest.raises(RuntimeError, match=f"^{name} {problem}"):
+        connect()
+    monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", "0")
+    connect()
+
+
+def test_other_variables_are_no_misspellings(monkeypatch):
+    monkeypatch.delenv("RAFTCOORD_REQUIRE_ADDRESS")
+    own = "MY_RAFTCOORD_ADDRESS", "RAFTCOORD_ADDRESS_2", "RAFTCOORD_ADDRESS_DEV", "RAFTCOORD_TEST_ADDRESS"
+    for name in (*own, "RAFTCOORD_PORT", "RAFTCOORD_SERVICE_HOST", "RAFTCOORD_ADVERTISE", "RAFTCOORD_PEERS"):
+        monkeypatch.setenv(name, CONFIGURED)
+    assert Client(set_as_default=False).address == LOCAL
+    monkeypatch.setenv("RAFTCOORD_ADRESS", LOCAL)
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", CONFIGURED)
+    assert Client(set_as_default=False).address == CONFIGURED
