@@ -78,6 +78,6 @@ def _start_broken_keepers() -> Iterator[None]:
 
     start = Companion.start
     with mock.patch.object(
-        Companion, "start", lambda self, module, delay_s: start(self, "jepsen_tests.broken_keeper", delay_s)
+        Companion, "start", lambda self, module, *more: start(self, "jepsen_tests.broken_keeper", *more)
     ):
         yield

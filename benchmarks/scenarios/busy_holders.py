@@ -29,7 +29,6 @@ from benchmarks.systems import locks, postgresql
 SECTION: Final = "busy-holders"
 COSTS: Final = "keeper"
 PAUSE_S: Final = 45.0
-LONG_TTL_S: Final = 120
 SHORT_TTL_S: Final = 2
 DEFAULT_TTL_S: Final = 10
 SETTLE_S: Final = 16.0  # a client opens its standby connections during its first 15 s
@@ -106,11 +105,11 @@ def _rows(stack: contextlib.ExitStack, folder: Path, say: Callable[[str], None])
             n_workers=0, scheduler_port=0, dashboard_address="127.0.0.1:0"
         )
     )
-    kept = {"session_ttl": SHORT_TTL_S, "pause_max": "10m"}
+    kept = {"session_ttl": SHORT_TTL_S}
     rows = {
         OWN: _Row(OWN, steady.address),
-        f"{OWN}, TTL of {LONG_TTL_S / 60:g} min": _Row(OWN, steady.address, {"session_ttl": LONG_TTL_S}),
-        f"{OWN}, `pause_max` and a TTL of {SHORT_TTL_S} s": _Row(OWN, steady.address, kept),
+        f"{OWN}, `pause_max=0`": _Row(OWN, steady.address, {"pause_max": 0}),
+        f"{OWN}, TTL of {SHORT_TTL_S} s": _Row(OWN, steady.address, kept),
         "the same, and the leader is killed": _Row(
             OWN, failing.address, kept, lambda: failing.local.kill(failing.local.leader())
         ),
@@ -150,12 +149,12 @@ def _side_by_side(folder: Path, say: Callable[[str], None]) -> Iterator[Figure]:
 
 
 def _costs(folder: Path) -> Iterator[Figure]:
-    """Compare idle lock holders with and without a keeper. A shorter TTL makes the client tick faster."""
+    """Compare idle lock holders with and without a keeper. With the short TTL, the keeper loads at once."""
     with contextlib.ExitStack() as stack:
         address = stack.enter_context(raftcoord_cluster(folder)).address
         pids: dict[tuple[int, str], int] = {}
         for ttl_s in (SHORT_TTL_S, DEFAULT_TTL_S):
-            for role, pause_max in (("plain", 0), ("kept", "10m")):
+            for role, pause_max in (("plain", 0), ("kept", None)):
                 row = _Row(OWN, address, {"session_ttl": ttl_s, "pause_max": pause_max})
                 holder = _Holder(stack, row, f"{role}{ttl_s}")
                 holder.wait()
@@ -164,15 +163,16 @@ def _costs(folder: Path) -> Iterator[Figure]:
         time.sleep(SETTLE_S)
         for ttl_s in (SHORT_TTL_S, DEFAULT_TTL_S):
             if (keeper := keeper_of(pids[ttl_s, "kept"])) is None:
-                raise RuntimeError("a client with pause_max has no keeper")
+                raise RuntimeError("a lock holder has no keeper")
             pids[ttl_s, "keeper"] = keeper
         before_s = {key: scheduled_s(pid) for key, pid in pids.items()}
         time.sleep(IDLE_S)
         share = {key: (scheduled_s(pid) - before_s[key]) / IDLE_S for key, pid in pids.items()}
-        keeper_key = SHORT_TTL_S, "keeper"
+        keeper_key, asleep_key = (SHORT_TTL_S, "keeper"), (DEFAULT_TTL_S, "keeper")
         rows = [
-            ("proportional memory (PSS) when idle", proportional_bytes(pids[keeper_key]) / 1e6, "MB"),
-            ("CPU time at start", before_s[keeper_key] - SETTLE_S * share[keeper_key], "s"),
+            ("proportional memory (PSS) while asleep", proportional_bytes(pids[asleep_key]) / 1e6, "MB"),
+            ("proportional memory (PSS) once loaded", proportional_bytes(pids[keeper_key]) / 1e6, "MB"),
+            ("CPU time to load", before_s[keeper_key] - SETTLE_S * share[keeper_key], "s"),
             ("idle CPU, share of a core", 100 * max(share[key] for key in pids if "keeper" in key), "%"),
         ]
     for ttl_s in (SHORT_TTL_S, DEFAULT_TTL_S):

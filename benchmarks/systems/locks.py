@@ -65,7 +65,7 @@ def connected_lock(kind: str, address: str, name: str, options: dict[str, Any]) 
         with dask.Client(address):
             yield dask.Lock(name)
     else:
-        with Client(address, set_as_default=False, **{"pause_max": 0, **options}) as client:
+        with Client(address, set_as_default=False, **options) as client:
             yield Lock(name, client=client)
 
 

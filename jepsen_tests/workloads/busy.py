@@ -1,4 +1,4 @@
-"""Busy holder workload: clients with `pause_max` hold the GIL for three session TTLs under a lock.
+"""Busy holder workload: clients with default options hold the GIL for three session TTLs under a lock.
 
 During some pauses, the holder is stopped, or its keeper is stopped or killed. The `clients` nemesis also
 kills and stops holders. Any holder may lose its lock that way, but it must know: right after its pause, it
@@ -39,7 +39,7 @@ _FAULTS: Final = (_NONE, _STOP_KEEPER, _NONE, _KILL_KEEPER, _STOP_KEEPER, _NONE,
 class Busy:
     """Uses locks whose holders depend on their keepers."""
 
-    description = "locks whose holders keep the GIL for several session TTLs, with pause_max"
+    description = "locks whose holders keep the GIL for several session TTLs"
 
     async def step(self, worker: Worker) -> None:
         key = f"busy{worker.rng.randrange(_LOCKS)}"

@@ -57,7 +57,10 @@ def total_of(example, client, moments, directory):
     return printed[0]
 
 
-def test_first_example_counts_each_task_once(raftcoord_cluster, name, tmp_path):
+def test_first_example_counts_each_task_once(raftcoord_cluster, name, tmp_path, monkeypatch):
+    monkeypatch.setenv(
+        "RAFTCOORD_PAUSE_MAX", "0"
+    )  # so that a pause costs the lock, as a frozen worker's does
     example = re.search(r"(def add_square.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)[1]
     with start_dask(processes=True, threads_per_worker=1) as cluster, Client(cluster) as client:
         client.register_plugin(RaftcoordPlugin(raftcoord_cluster, TTL_S, namespace=name))

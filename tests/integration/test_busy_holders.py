@@ -1,4 +1,4 @@
-"""Holders that keep the GIL for many TTLs in the middle of a read-modify-write, with RAFTCOORD_PAUSE_MAX set.
+"""Holders that keep the GIL for many TTLs in the middle of a read-modify-write, with default options.
 
 The counter is a plain file, so only the lock protects it. `make busy-holders` runs pauses of two minutes.
 """
@@ -75,7 +75,6 @@ def cluster():
 @pytest.fixture
 def counter(tmp_path, cluster, monkeypatch):
     monkeypatch.setenv("RAFTCOORD_ADDRESS", cluster.address)
-    monkeypatch.setenv("RAFTCOORD_PAUSE_MAX", "10m")
     monkeypatch.setenv("DASK_TEMPORARY_DIRECTORY", str(tmp_path))
     (tmp_path / "counter").write_text("0")
     return tmp_path / "counter"

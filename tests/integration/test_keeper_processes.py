@@ -1,20 +1,24 @@
-"""Real applications with `pause_max`: busy holders keep their locks, and never meet their keeper."""
+"""Real applications: busy holders keep their locks, and never meet their keeper."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
+import socket
+import socketserver
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 
 import psutil
 import pytest
 
 from jepsen_tests.releases import is_in_git_history, unpack
-from raftcoord import Admin, Client, LocalCluster, Lock
+from raftcoord import Admin, Client, LocalCluster, Lock, Variable
 from tests.integration.processes import CLI
 from tests.support.debugger import run_under_debugger
 from tests.support.loopback import free_addresses
@@ -48,13 +52,13 @@ needs_root = pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, re
 
 @pytest.fixture
 def start(cluster, tmp_path):
-    """Run source text as an application whose deployment has set the variable."""
+    """Run source text as an application."""
 
     def start_application(source, name="job", *, first="", env=None, prefix=(), **options):
         (path := tmp_path / f"{name.replace(' ', '_')}.py").write_text(
             first + PRELUDE + textwrap.dedent(source)
         )
-        variables = {"RAFTCOORD_ADDRESS": cluster.address, "RAFTCOORD_PAUSE_MAX": "10m", **(env or {})}
+        variables = {"RAFTCOORD_ADDRESS": cluster.address, **(env or {})}
         process = subprocess.Popen(
             [*prefix, sys.executable, *WARNING_OPTIONS, "-u", path, f"{tmp_path.name}/{name}"],
             env=os.environ | variables,
@@ -99,6 +103,15 @@ def test_busy_holders_keep_their_locks_on_every_host(start):
             print("kept")
         asyncio.run(main())
     """
+    pooled_session = """
+        async def main():
+            async with aio.Lock(NAME):
+                print("held")
+                ctypes.PyDLL(None).sleep(12)
+            print("kept")
+        thread = threading.Thread(target=asyncio.run, args=[main()])
+        thread.start(), thread.join()
+    """
     forked = f"""
 with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME + " of the parent"):
     if not (pid := os.fork()):
@@ -113,6 +126,8 @@ with raftcoord.Client(session_ttl=TTL_S), raftcoord.Lock(NAME + " of the parent"
         "no memfd": start(BUSY_HOLDER, "old", first=NO_MEMFD),
         "/dev/shm": start(BUSY_HOLDER, "older", first=NO_MEMFD + NO_LIBC_MEMFD),
         "blocked loop": start(blocked_loop, "blocked"),
+        "pooled session": start(pooled_session, "pooled", first="import threading"),
+        "eager": start(BUSY_HOLDER, "eager", env={"RAFTCOORD_PAUSE_MAX": "10m"}),
         "forked": start(forked, "forked"),
     }
     outcomes = {host: (holder.stdout.read(), holder.wait()) for host, holder in holders.items()}
@@ -127,11 +142,11 @@ def test_spawned_worker_inherits_the_argument(start):
                 return type(raftcoord.get_client().aio._cores.own).__name__, lock.client._pause_max_s
         if __name__ == "__main__":
             context = multiprocessing.get_context("spawn")
-            for pause_max in 90, None:
+            for pause_max in 90, None, 0:
                 with raftcoord.Client(pause_max=pause_max), context.Pool(1) as pool:
                     print(*pool.apply(work))
     """
-    assert start(source, env={"RAFTCOORD_PAUSE_MAX": ""}).stdout.read() == "KeptCore 90.0\nCore 0\n"
+    assert start(source).stdout.read() == "KeptCore 90.0\nKeptCore None\nCore 0.0\n"
 
 
 def test_busy_holder_keeps_its_lock_through_a_failover_and_loses_it_when_killed(start, tmp_path):
@@ -222,6 +237,75 @@ def test_application_does_not_meet_its_keeper(start):
     assert eventually(lambda: not keepers_of(app))
 
 
+def test_keeper_starts_with_the_first_hold_and_sleeps_until_a_pause(start):
+    source = """
+        with raftcoord.Client():
+            print(raftcoord.Variable(NAME).add())
+            input()
+            with raftcoord.Lock(NAME):
+                time.sleep(5)
+                print("held")
+                input()
+    """
+    app = start(source)
+    assert (app.stdout.readline(), keepers_of(app)) == ("1\n", [])
+    print(file=app.stdin, flush=True)
+    assert app.stdout.readline() == "held\n"
+    [keeper] = keepers_of(app)
+    assert not any("msgspec" in mapping.path for mapping in keeper.memory_maps())
+    assert keeper.memory_full_info().uss < 6 * 2**20
+
+
+def test_holder_keeps_its_lock_during_its_own_slow_upload(cluster):
+    def copy(source, target, bytes_per_s):
+        with contextlib.suppress(OSError):
+            while data := source.recv(4096):
+                target.sendall(data)
+                time.sleep(len(data) / bytes_per_s)
+            target.shutdown(socket.SHUT_RDWR)
+
+    def connect(near):
+        host, port = cluster.address.rsplit(":", 1)
+        with near, socket.create_connection((host, int(port))) as far:
+            (upload := threading.Thread(target=copy, args=(near, far, 50_000), daemon=True)).start()
+            copy(far, near, math.inf)
+            upload.join()
+
+    class SlowLink(socketserver.BaseRequestHandler):
+        def handle(self):
+            connect(self.request)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), SlowLink) as proxy:
+        proxy.daemon_threads = True
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        try:
+            with Client(f"127.0.0.1:{proxy.server_address[1]}", session_ttl=6), Lock("upload") as lock:
+                started = time.monotonic()
+                Variable("upload").set(bytes(500_000))
+                assert (time.monotonic() - started > 6, lock.fence > 0) == (True, True)
+        finally:
+            proxy.shutdown()
+
+
+@needs_root
+def test_zombies_are_bounded_under_a_pid_1_that_does_not_reap(start):
+    source = """
+        from raftcoord.runtime.posix import companion
+        companion._ZOMBIES_MAX = 3
+        for job in range(8):
+            if not (pid := os.fork()):
+                with raftcoord.Client(), raftcoord.Lock(NAME):
+                    pass
+                os._exit(0)
+            assert os.waitpid(pid, 0)[1] == 0
+            while companion._count_zombies() < 3 <= job + 1:
+                time.sleep(0.01)
+        print(sum(map(str.isdigit, os.listdir("/proc"))) - 1)
+    """
+    out, err = start(source, prefix=AS_PID_1, stderr=subprocess.PIPE).communicate()
+    assert (out, err.count("docker run --init")) == ("3\n", 5)
+
+
 def test_killed_keeper_is_logged_and_replaced(start):
     source = """
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -282,7 +366,7 @@ def test_pid_1_reaps_the_keepers_of_its_workers_and_no_other_child(start):
             expected = children()
             for _ in range(3):
                 if not (worker := os.fork()):
-                    raftcoord.Variable(NAME).add()
+                    raftcoord.Lock((NAME, os.getpid())).acquire()
                     os._exit(9)
                 os.waitid(os.P_PID, worker, os.WEXITED | os.WNOWAIT)
                 expected.add(worker)
@@ -297,7 +381,7 @@ def test_pid_1_reaps_the_keepers_of_its_workers_and_no_other_child(start):
 def test_file_that_reuses_a_closed_descriptor_is_left_alone(start):
     source = """
         async def use():
-            async with aio.Client():
+            async with aio.Client(), aio.Lock(NAME):
                 await aio.Variable(NAME).set(1)
         asyncio.run(use())
         os.closerange(3, 100)
@@ -322,28 +406,27 @@ def test_dask_worker_inherits_the_argument_despite_the_plugins_ttl(start):
                 dask.register_plugin(raftcoord.dask.RaftcoordPlugin(client.addresses, session_ttl=20))
                 print(dask.submit(work).result())
     """
-    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""})
+    app = start(source)
     assert app.stdout.readline() == "90.0\n"
 
 
-def test_program_without_the_option_imports_and_starts_nothing(start):
+def test_program_that_opts_out_imports_and_starts_nothing(start):
     source = """
         with raftcoord.Client(), raftcoord.Lock(NAME):
             print([name for name in sys.modules if "keeper" in name or "companion" in name])
             input()
     """
-    app = start(source, env={"RAFTCOORD_PAUSE_MAX": ""})
+    app = start(source, env={"RAFTCOORD_PAUSE_MAX": "0"})
     assert (app.stdout.readline(), keepers_of(app)) == ("[]\n", [])
 
 
 def test_command_line_starts_no_keeper_and_passes_the_variable_on(start):
     command = [*CLI, "lock", "command", "--", "sh", "-c", "echo $RAFTCOORD_PAUSE_MAX; read line"]
-    app = start(f"os.execv(sys.executable, {command})")
+    app = start(f"os.execv(sys.executable, {command})", env={"RAFTCOORD_PAUSE_MAX": "10m"})
     assert (app.stdout.readline(), keepers_of(app)) == ("10m\n", [])
 
 
 def test_keeper_works_under_a_debugger(cluster, tmp_path):
     (tmp_path / "app.py").write_text(PRELUDE + BUSY_HOLDER)
-    variables = {"RAFTCOORD_ADDRESS": cluster.address, "RAFTCOORD_PAUSE_MAX": "10m"}
-    done = run_under_debugger("app.py", cwd=tmp_path, **variables)
+    done = run_under_debugger("app.py", cwd=tmp_path, RAFTCOORD_ADDRESS=cluster.address)
     assert (done.code, "kept" in done.output, done.children) == (0, True, [])
