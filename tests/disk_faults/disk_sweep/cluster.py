@@ -21,7 +21,9 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from raftcoord import aio
+from raftcoord.client.session import leader_discovery
 from raftcoord.members.membership import add_member
+from raftcoord.protocol.versions import INITIAL_VERSION
 from raftcoord.runtime import Runtime
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.hosts import CLIENT_PORT, PEER_PORT, ReplicaHost, SimRng, SimServerConfig
@@ -94,6 +96,14 @@ class State:
         return self.with_files(
             fault.applied_to(self.files), unreadable={**self.unreadable, **fault.unreadable}
         )
+
+
+def any_cluster_version() -> contextlib.AbstractContextManager[object]:
+    """Let clients stand in for an old release's clients, whose plain sets and gets are the same.
+
+    The sweep must write to the data directories of old releases before their clusters are upgraded.
+    """
+    return mock.patch.object(leader_discovery, "OLDEST_SERVED_VERSION", INITIAL_VERSION)
 
 
 def value_of(number: int, size: int) -> str:
@@ -327,7 +337,8 @@ class Cluster:
                 await work(client)
 
         task = process.spawn(main())
-        is_done = self.run_until(task.done, limit_s)
+        with any_cluster_version():
+            is_done = self.run_until(task.done, limit_s)
         process.kill()
         self.world.network.process_died(process.name)
         if is_done:

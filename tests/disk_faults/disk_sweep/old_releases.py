@@ -24,7 +24,15 @@ from raftcoord.admin.observer import fetch_status
 from raftcoord.local.toml_text import toml_text
 from raftcoord.runtime import RealDisk
 from raftcoord.testing.world.hosts import SimServerConfig
-from tests.disk_faults.disk_sweep.cluster import SEGMENT_BYTES, Site, State, Synced, running, value_of
+from tests.disk_faults.disk_sweep.cluster import (
+    SEGMENT_BYTES,
+    Site,
+    State,
+    Synced,
+    any_cluster_version,
+    running,
+    value_of,
+)
 from tests.disk_faults.disk_sweep.directory import (
     Files,
     batches,
@@ -129,8 +137,11 @@ class Deployment:
         self.wait_until(is_whole)
         return statuses[0]["leader"]
 
-    def client(self) -> Client:
-        return Client([self._sites[name].config.listen for name in self._processes], set_as_default=False)
+    @contextlib.contextmanager
+    def client(self) -> Iterator[Client]:
+        addresses = [self._sites[name].config.listen for name in self._processes]
+        with any_cluster_version(), Client(addresses, set_as_default=False) as client:
+            yield client
 
 
 @contextlib.contextmanager
