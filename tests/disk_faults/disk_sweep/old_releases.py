@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from jepsen_tests.releases import EARLIER, unpack
 from raftcoord import Client, Variable
-from raftcoord.admin.observer import fetch_status
+from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.local.toml_text import toml_text
 from raftcoord.runtime import RealDisk
 from raftcoord.testing.world.hosts import SimServerConfig
@@ -109,7 +109,9 @@ class Deployment:
     def status(self, name: str) -> dict[str, Any]:
         """Return a replica's status, which is empty if the replica does not respond."""
         try:
-            return fetch_status(self._sites[name].config.listen, 5)
+            # `fetch_status` refuses the oldest releases.
+            with ReplicaConnection(self._sites[name].config.listen, 5, None) as connection:
+                return dict(connection.ask("status", timeout_s=5))
         except OSError:
             return {}
 
