@@ -120,15 +120,31 @@ def warnings_of(script: Script) -> list[str]:
 
 
 @pytest.mark.parametrize(("event", "code"), [("loss", 125), ("SIGTERM", 143), ("SIGHUP", 129)])
-def test_warning_names_only_the_job_that_cannot_be_stopped(script: Script, event: str, code: int) -> None:
+def test_job_that_cannot_be_stopped_is_named_and_keeps_the_lock(
+    script: Script, client: Client, event: str, code: int
+) -> None:
     job = start_without_permission(script, CRON, f"./job b stubborn & {AS_NOBODY} ./job a; true")
     own = script.job("b")
     script.cause(event)
-    assert (script.wrapper.wait(60), is_alive(job)) == (code, True)
+    if event != "loss":
+        assert eventually(lambda: warnings_of(script))
+        assert not Lock(script.name, client=client).acquire(timeout=1)
+        assert is_alive(job)
+        os.kill(job, signal.SIGKILL)
+    assert (script.wrapper.wait(60), is_alive(job)) == (code, event == "loss")
+    assert not Lock(script.name, client=client).locked()
     (warning,) = warnings_of(script)
     named = re.search(r"PID ([\d ]+)", warning)[1].split()
     assert (str(job) in named, str(own) in named) == (True, False)
     assert warning.endswith("give raftcoord CAP_KILL")
+
+
+def test_wrapper_stops_waiting_for_such_a_job_once_the_lock_is_lost(script: Script) -> None:
+    job = start_without_permission(script, CRON, f"{AS_NOBODY} ./job a; true")
+    script.cause("SIGTERM")
+    assert eventually(lambda: warnings_of(script))
+    script.cause("loss")
+    assert (script.wrapper.wait(60), is_alive(job)) == (125, True)
 
 
 def test_wrapper_waits_for_a_command_that_it_may_not_signal(script: Script, client: Client) -> None:
