@@ -35,7 +35,7 @@ def feed(monkeypatch: pytest.MonkeyPatch) -> Feed:
     return feed_bytes
 
 
-def values_of(encoding: str | None = None, *, raw: bool = False) -> list[Any]:
+def values_of(encoding: str | None = None, *, raw: bool | None = None) -> list[Any]:
     put: list[Any] = []
     put_lines(put.extend, encoding, raw=raw)
     return put
@@ -98,7 +98,7 @@ def test_unreadable_stdin_raises_usage_error_and_writes_nothing(
     feed(content)
     put: list[Any] = []
     with pytest.raises(click.UsageError, match=text):
-        put_lines(put.extend, encoding, raw=False)
+        put_lines(put.extend, encoding, raw=None)
     assert put == []
 
 
@@ -124,7 +124,7 @@ def test_stdin_put_error_reports_number_of_lines_already_written(feed: Feed) -> 
 
     feed(b"\n" + b"1\n" * 25_000)
     with pytest.raises(CallTimeout) as raised:
-        put_lines(put_some, None, raw=False)
+        put_lines(put_some, None, raw=None)
     assert raised.value.__notes__ == ["The first 20,001 lines were written"]
 
 
@@ -139,11 +139,11 @@ def test_oversized_stdin_batch_is_split_only_if_allowed(feed: Feed, may_split: b
 
     feed(b"".join(b"%d\n" % number for number in range(50)))
     if may_split:
-        put_lines(put_few, None, raw=False)
+        put_lines(put_few, None, raw=None)
         assert put == list(range(50))
     else:
         with pytest.raises(ValueTooLarge):
-            put_lines(put_few, None, raw=False, may_split=False)
+            put_lines(put_few, None, raw=None, may_split=False)
         assert put == []
 
 
@@ -234,7 +234,7 @@ def test_truncated_json_on_stdin_does_not_hold_back_later_lines(monkeypatch: pyt
 
     put: list[Any] = []
     monkeypatch.setattr(stdin_lines, "_read_bursts", bursts)
-    put_lines(put.extend, None, raw=False)
+    put_lines(put.extend, None, raw=None)
 
 
 def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,6 +255,19 @@ def test_markdown_fence_is_read_as_text_with_warning(feed: Feed, capsys, opening
 
 def test_stdin_warns_once_about_numbers_that_lose_their_spelling(feed: Feed, capsys) -> None:
     feed(b"[\n1.10\n]\n7\n19.90\n3.10\n8\n77950e8\n")
-    assert values_of() == [[1.1], 7, 19.9, 3.1, 8, 77950e8]
+    assert values_of() == [[1.1], 7, 19.9, 3.1, 8, "77950e8"]
     [warning] = capsys.readouterr().err.splitlines()
     assert "line 5 of standard input, 19.90, is a JSON number, so it is read as 19.9" in warning
+
+
+def test_stdin_with_json_keeps_numbers_and_documents_without_a_warning(feed: Feed, capsys) -> None:
+    feed(b'19.90\n\n77950e8\n[1,\n2]\n{\n"a": "["\n}\n"text"\n')
+    assert values_of(raw=False) == [19.9, 77950e8, [1, 2], {"a": "["}, "text"]
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("bad", [b"text", b"[INFO] up", b"}", b'{"a": 1', b"[1,,\n2]"])
+def test_stdin_with_json_refuses_other_text(feed: Feed, bad: bytes) -> None:
+    feed(b"1\n" + bad + b"\n")
+    with pytest.raises(click.UsageError, match="not valid JSON at line 2"):
+        values_of(raw=False)

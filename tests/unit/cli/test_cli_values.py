@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+import click
 import pytest
 
 from raftcoord.cli.values import parse_value
@@ -39,7 +40,7 @@ from raftcoord.local.toml_text import toml_text
     ],
 )
 def test_cli_value_is_parsed_as_json_or_else_text(text: str, value: Any) -> None:
-    parsed = parse_value(text, raw=False)
+    parsed = parse_value(text, raw=None)
     assert parsed == value
     assert type(parsed) is type(value)
     assert parse_value(text, raw=True) == text
@@ -59,7 +60,7 @@ def test_cli_value_is_parsed_as_json_or_else_text(text: str, value: Any) -> None
 def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, capsys):
     assert parse_value(text, raw=True) == text
     assert not capsys.readouterr().err
-    assert parse_value(text, raw=False) == text
+    assert parse_value(text, raw=None) == text
     assert re.match(f"warning: the value is not valid JSON at {place} .* --raw", capsys.readouterr().err)
 
 
@@ -81,7 +82,7 @@ def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, c
     ],
 )
 def test_cli_warns_about_empty_value_and_json_after_comment_or_fence(text, warns, capsys):
-    parse_value(text, raw=False)
+    parse_value(text, raw=None)
     assert bool(capsys.readouterr().err) == warns
 
 
@@ -107,16 +108,23 @@ def test_cli_prints_non_json_types_as_closest_json_equivalent(value: Any, shown:
     json.dumps(jsonable(value), allow_nan=False)
 
 
-@pytest.mark.parametrize("text", ["3.10", " 19.90\n", "1.00", "2024.10010", "77950e8", "1234E56", "0e123456"])
-def test_cli_warns_about_number_that_loses_its_spelling(text, capsys):
-    assert parse_value(text, raw=True) == text
+@pytest.mark.parametrize("text", ["3.10", " 19.90\n", "0.10", "1.100"])
+def test_cli_refuses_a_number_that_may_be_a_version(text):
+    with pytest.raises(click.UsageError, match=f"would become {float(text)}: pass --raw for text, or --json"):
+        parse_value(text, raw=None)
+    assert (parse_value(text, raw=True), parse_value(text, raw=False)) == (text, float(text))
+
+
+@pytest.mark.parametrize("text", ["77950e8", "1234E56", "0e123456"])
+def test_cli_keeps_a_commit_hash_as_text(text, capsys):
+    assert parse_value(text, raw=None) == text
+    assert parse_value(f"[{text}]", raw=None) == [parse_value(text, raw=False)] == [float(text)]
     assert not capsys.readouterr().err
-    assert parse_value(text, raw=False) == float(text)
-    assert capsys.readouterr() == (
-        "",
-        f"warning: the value, {text.strip()}, is a JSON number, so it is read as {float(text)}. "
-        "If you mean text, pass --raw\n",
-    )
+
+
+def test_cli_with_json_refuses_text():
+    with pytest.raises(click.UsageError, match="not valid JSON at line 1, column 1"):
+        parse_value("hello", raw=False)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +135,7 @@ def test_cli_warns_about_number_that_loses_its_spelling(text, capsys):
     ],
 )
 def test_cli_does_not_warn_about_ordinary_numbers_or_text(text, capsys):
-    parse_value(text, raw=False)
+    parse_value(text, raw=None)
     assert not capsys.readouterr().err
 
 
