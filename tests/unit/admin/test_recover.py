@@ -434,3 +434,19 @@ def test_recover_raises_an_old_cluster_version_only_in_the_new_directory(tmp_pat
     for path, version in (old, 1), (new, OLDEST_SERVED_VERSION):
         with compare_data_directories([path]) as comparison:
             assert _replay(comparison.most_up_to_date).version == version
+
+
+@pytest.mark.parametrize("offset", range(0, 160, 5))
+def test_recover_reads_or_names_a_segment_with_one_wrong_bit(tmp_path: Path, offset: int) -> None:
+    path = make_cluster(tmp_path, {"r1": [1, 1]})["r1"]
+    segment = min(Path(path, "journal").glob("*.log"))
+    data = bytearray(segment.read_bytes())
+    data[offset] ^= 1
+    segment.write_bytes(data)
+    try:
+        with compare_data_directories([path]) as comparison:
+            report = "" if comparison.most_up_to_date.last == (1, 2) else comparison.most_up_to_date.defects
+    except BackupError as error:
+        report = str(error)
+    assert not report or segment.name in str(report)
+    assert "no data" not in report
