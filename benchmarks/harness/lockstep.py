@@ -233,6 +233,7 @@ class Lockstep:
             listen=f"127.0.0.1:{_CLIENT_PORTS[name]}",
             peers={peer: f"127.0.0.1:{port + 1}" for peer, port in _CLIENT_PORTS.items()},
             ops_listen="",
+            bootstrap="auto",
             **settings,
         )
         return ReplicaServer(config, self._make_runtime())

@@ -213,7 +213,12 @@ async def _measure(folder: Path, work: Callable[[Operator], None]) -> list[float
     ports = reserve([0, 0])
     listen, peer = (port.address for port in ports)
     config = ServerConfig(
-        name="r1", data_dir=str(folder / "data"), listen=listen, peer_listen=peer, ops_listen=""
+        name="r1",
+        data_dir=str(folder / "data"),
+        listen=listen,
+        peer_listen=peer,
+        ops_listen="",
+        bootstrap="auto",
     )
     server = ReplicaServer(config)
     await server.start()

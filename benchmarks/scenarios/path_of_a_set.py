@@ -104,6 +104,7 @@ def _make_servers(folder: Path, runtime: Runtime) -> list[ReplicaServer]:
                     {
                         **settings,
                         "name": name,
+                        "bootstrap": "auto",
                         "data_dir": str(folder / name),
                         "listen": addresses.pop(),
                     },

@@ -276,7 +276,9 @@ async def _until(condition: Callable[[], bool]) -> None:
 async def _measure_ms(window: Window, client_count: int, folder: str) -> float:
     ports, machine = reserve([0, 0]), Machine(KINDS)
     listen, peer = (port.address for port in ports)
-    config = ServerConfig(name="r1", data_dir=folder, listen=listen, peer_listen=peer, ops_listen="")
+    config = ServerConfig(
+        name="r1", data_dir=folder, listen=listen, peer_listen=peer, ops_listen="", bootstrap="auto"
+    )
     server = ReplicaServer(config, machine=machine)
     await server.start()
     try:

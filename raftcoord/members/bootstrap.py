@@ -163,6 +163,12 @@ class Bootstrap:
         # r2 is wiped, and r2 and r3 bootstrap a second cluster from the same settings.
         return not (self.is_bootstrapped or self.joins or self.missing_members or self.objection_remaining_s)
 
+    @property
+    def awaits_init(self) -> bool:
+        """Whether no initial member has data. After a quorum loss, one of them is missing or has objected."""
+        is_blocked = self.is_bootstrapped or self.joins or self.rejoin_advice or self.missing_members
+        return self.is_manual and not is_blocked
+
     def maybe_bootstrap(self) -> None:
         """Create the cluster if that is possible and needs no request."""
         if not self.is_manual and self.can_create_cluster:

@@ -89,7 +89,7 @@ _ROLLED_BACK: Final = (
 )
 _REMOVED: Final = (
     "this replica was removed from its cluster and cannot rejoin with data directory {path}; to add "
-    'this machine again, start it with an empty data directory and --join, or with bootstrap = "manual"'
+    "this machine again, start it with an empty data directory, and run `raftcoord member add`"
 )
 _DIVERGED: Final = (
     "the state of {name} diverged from the quorum, so the replica has stopped permanently. Keep "

@@ -98,15 +98,15 @@ def test_plain_manifest_matches_chart() -> None:
     assert MANIFEST.read_text("utf-8") == HEAD + rendered(IMAGE), "run python tools/manifest.py"
 
 
-@pytest.mark.parametrize("values", [IMAGE, REUSED, IMAGE | {"bootstrap": "manual"}])
-def test_manual_bootstrap_is_an_opt_in_flag_with_matching_notes(values: dict[str, Any]) -> None:
-    is_manual = values.get("bootstrap") == "manual"
+@pytest.mark.parametrize("values", [IMAGE, REUSED, IMAGE | {"bootstrap": "auto"}])
+def test_automatic_bootstrap_is_an_opt_in_flag_with_matching_notes(values: dict[str, Any]) -> None:
+    is_auto = values.get("bootstrap") == "auto"
     (container,) = objects(values)["StatefulSet/raftcoord"]["spec"]["template"]["spec"]["containers"]
-    assert container.get("args") == (["serve", "--bootstrap", "manual"] if is_manual else None)
+    assert container["args"] == ["serve", "--bootstrap", "auto" if is_auto else "manual"]
     with helm_python.Chart.load(str(CHART)) as chart:
         text = "".join(chart.render(values, name="raftcoord", namespace="default").values())
-    assert ("raftcoord init" in text) == is_manual
-    assert ("formed=true" in text) == (values is IMAGE)
+    assert ("raftcoord init" in text) == (values is IMAGE)
+    assert ("formed=true" in text) == is_auto
     assert "helm.sh/hook" not in text
 
 

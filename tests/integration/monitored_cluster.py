@@ -102,7 +102,12 @@ class Replicas:
         self, name: str, *, script: str = "", environment: dict[str, str] | None = None, **settings: Any
     ) -> None:
         """Start or restart a replica."""
-        config = {"name": name, "data_dir": str(self.data_dir(name)), "listen": self.clients[name]}
+        config = {
+            "name": name,
+            "data_dir": str(self.data_dir(name)),
+            "listen": self.clients[name],
+            "bootstrap": "auto",
+        }
         config |= {"ops_listen": self._http[name], "secret": SECRET, **self._settings, **settings}
         path = self._folder / f"{name}.toml"
         path.write_text(toml_text({**config, "peers": self._peers}), "utf-8")

@@ -1,13 +1,15 @@
 """`raftcoord init`, and a restore beside a live cluster, with real replicas."""
 
 import json
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
-from raftcoord import Admin
+from raftcoord import Admin, Client, Lock, NotConnected, Pub, Variable
 from tests.support.loopback import free_addresses
 from tests.support.waiting import eventually
 
@@ -25,7 +27,7 @@ def addresses():
 @pytest.fixture
 def start(tmp_path, addresses):
     peers = ",".join(f"{name}={address}" for name, address in zip(NAMES, free_addresses(3), strict=True))
-    shared = {"peers": peers, "secret": SECRET, "bootstrap": "manual", "ops_listen": ""}
+    shared = {"peers": peers, "secret": SECRET, "ops_listen": ""}
     for name in NAMES:
         (tmp_path / name / "backups").mkdir(parents=True)
         own = {"data_dir": f"{tmp_path}/{name}/data", "backup_dir": f"{tmp_path}/{name}/backups"}
@@ -91,3 +93,70 @@ def test_init_with_wrong_secret_names_cause_and_file(raftcoord, start, addresses
     admin.init()
     admin.lead_member("r1")
     assert eventually(blames_secret)
+
+
+def errors_of_clients(raftcoord, addresses, config):
+    """Return what a client says without a token and with one, and what an operator's command says."""
+    address, token = ",".join(addresses.values()), raftcoord("token", "generate", "app").out.strip()
+    errors = []
+    for each in ("", token):
+        with closing(Client(address, token=each, timeout=2)) as client, pytest.raises(NotConnected) as error:
+            Variable("paid", client=client).set(False)
+        errors.append(str(error.value))
+    return [
+        *errors,
+        raftcoord("member", "list", "--config", config).err,
+        raftcoord("status", "--config", config).out,
+    ]
+
+
+def test_replicas_that_lost_their_data_wait_for_init_and_issue_larger_numbers(
+    raftcoord, start, addresses, tmp_path
+):
+    admin, config = Admin(",".join(addresses.values()), secret=SECRET), tmp_path / "r1/config"
+
+    def numbers():
+        with Client(admin.addresses, timeout=30), Lock("report") as lease:
+            Variable("paid").set(True)
+            Pub("audit").put("paid")
+            return lease.fence, Variable("paid").get_versioned().revision, Pub("audit").status().next_offset
+
+    def needs():
+        return [each["missing"] for each in admin.statuses(10).values() if isinstance(each, dict)]
+
+    seen = []
+    for generation in ("first", "second"):
+        processes = [start(name) for name in NAMES]
+        assert eventually(lambda: str(needs()).count("`raftcoord init`") == 3)
+        for error in errors_of_clients(raftcoord, addresses, config):
+            assert re.search(r"`raftcoord [^`]*init", error)
+            assert "restore a backup instead" in " ".join(error.split())
+        assert admin.init(ignore_backups=True)
+        seen += [numbers() for _ in range(5)]
+        for name, process in zip(NAMES, processes, strict=True):
+            process.kill()
+            process.wait()
+            (tmp_path / name / "data").rename(tmp_path / name / generation)
+    assert all(list(column) == sorted(set(column)) for column in zip(*seen, strict=True))
+
+
+@pytest.mark.parametrize("wiped", [(), ("r1",), ("r1", "r2")], ids=str)
+def test_quorum_loss_does_not_suggest_init(raftcoord, start, addresses, tmp_path, wiped):
+    processes = [start(name) for name in NAMES]
+    admin = Admin(",".join(addresses.values()), secret=SECRET)
+    admin.init()
+    assert raftcoord("status", "--wait-caught-up", "1m", "--config", tmp_path / "r1/config").code == 0
+    for process in processes:
+        process.kill()
+        process.wait()
+    for name in wiped:
+        (tmp_path / name / "data").rename(tmp_path / name / "lost")
+    running = NAMES if len(wiped) == 2 else ("r1",)
+    for name in running:
+        start(name)
+    assert eventually(
+        lambda: sum(isinstance(each, dict) for each in admin.statuses().values()) == len(running)
+    )
+    for error in errors_of_clients(raftcoord, addresses, tmp_path / "r1/config"):
+        assert error
+        assert not re.search(r"\binit\b", error)

@@ -109,7 +109,17 @@ def start_cluster(stack, links, directory) -> str:
     for name, listen, target in zip(names, listens, targets, strict=True):
         flags = f"--name={name}", f"--data-dir={directory / name}", f"--listen={listen}", "--ops-listen="
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-        start(stack, "-m", "raftcoord", "serve", *flags, f"--peer-listen={target}", *peers, **quiet)
+        start(
+            stack,
+            "-m",
+            "raftcoord",
+            "serve",
+            *flags,
+            f"--peer-listen={target}",
+            "--bootstrap=auto",
+            *peers,
+            **quiet,
+        )
     return ",".join(listens)
 
 

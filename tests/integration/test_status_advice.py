@@ -44,7 +44,7 @@ class Site:
 
     def start(self, name, peers, program=THIS, code=None, **settings):
         settings |= {"name": name, "data_dir": str(self.directory / name), "listen": self.listen[name]}
-        settings |= {"secret": SECRET, "ops_listen": ""}
+        settings = {"bootstrap": "auto", **settings, "secret": SECRET, "ops_listen": ""}
         lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
         lines += ["[peers]", *(f'{each} = "{self.peer[each]}"' for each in peers.split())]
         self.config(name).write_text("\n".join(lines))

@@ -22,6 +22,7 @@ export RAFTCOORD_ADDRESS=127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420
 cat > /etc/raftcoord.toml <<END
 data_dir = "/var/lib/raftcoord"
 secret = "a secret of thirty-two letters.."
+bootstrap = "auto"
 name = "r1"
 listen = "127.0.0.1:7400"
 ops_listen = ""

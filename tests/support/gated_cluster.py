@@ -55,6 +55,7 @@ class GatedCluster:
             "ops_listen": self.ops_addresses[index],
             "peers": ",".join(f"r{number}={address}" for number, address in enumerate(self._peers)),
             "secret": self.secret,
+            "bootstrap": "auto",
             "segment_bytes": 1024 * 1024,
             "tls_ca": str(directory / "root.crt"),
             **(self.company.gated if is_gated else self.company.server),

@@ -64,6 +64,7 @@ def serving(data_dir):
         f"--listen={address}",
         f"--peer=r1={peer}",
         "--ops-listen=",
+        "--bootstrap=auto",
     ]
     with running(*RAFTCOORD, "serve", *flags) as process:
         yield process, address

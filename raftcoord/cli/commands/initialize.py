@@ -19,8 +19,8 @@ from raftcoord.protocol.errors import AuthenticationFailed
 def init(ignore_backups: bool, timeout: float) -> None:
     """Create the cluster, unless it exists.
 
-    Replicas with bootstrap = "manual" wait for this command. All `peers` must be running, without data or
-    backups. It is safe to repeat, and succeeds once the cluster has a leader.
+    Replicas without data wait for this command. All `peers` must be running, without data or backups.
+    It is safe to repeat, and succeeds once the cluster has a leader.
     """
     try:
         is_new = make_admin().init(ignore_backups=ignore_backups, timeout=timeout)

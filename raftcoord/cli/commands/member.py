@@ -141,8 +141,10 @@ def lead(name: str) -> None:
 
 
 def _print_join(admin: Admin) -> None:
-    """Print the setting that leads a replica without data to this cluster, instead of to a new cluster."""
-    if any(status.get("bootstrap") == "manual" for status in successful_statuses(admin.statuses()).values()):
+    """Print the setting that leads a replica without data to this cluster."""
+    statuses = successful_statuses(admin.statuses()).values()
+    has_join = any(status.get("has_join") for status in statuses)
+    if not has_join and any(status.get("bootstrap") == "manual" for status in statuses):
         echo("list it under `peers` in every replica's configuration file; the others need no restart")
         return
     peers = dict.fromkeys(member["peer_address"] for member in admin.members())

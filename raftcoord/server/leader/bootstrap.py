@@ -37,7 +37,7 @@ class Bootstrapper:
     """Proposes the bootstrap operations before the leader of a new cluster serves its first client.
 
     Args:
-        operation: the first operation in the log of a new cluster.
+        operation: returns the first operation in the log of a new cluster.
         wake: requests a turn.
     """
 
@@ -47,7 +47,7 @@ class Bootstrapper:
         machine: Machine,
         batcher: Batcher,
         reports: Reports,
-        operation: BeginCluster,
+        operation: Callable[[], BeginCluster],
         wake: Callable[[], None],
     ) -> None:
         self._engine = engine
@@ -109,10 +109,10 @@ class Bootstrapper:
             return None
         self._stop_waiting()
         if version < VERSIONED_BOOTSTRAP_SINCE:
-            return [self._operation]
+            return [self._operation()]
         release = self._machine.release.first_releases[version - INITIAL_VERSION]
         access = SetAccess(Access.CLOSED_BEYOND_LOOPBACK)
-        return [self._operation, RaiseVersion(version, release), access]
+        return [self._operation(), RaiseVersion(version, release), access]
 
     def _common_version(self) -> int | None:
         """Return the newest version that all initial members support, or None while reports are missing."""

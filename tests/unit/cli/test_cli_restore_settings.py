@@ -52,7 +52,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_peers_come_only_from_requested_settings(
     line: str, environment: dict[str, str] | None, directory: str, peers: list[str]
 ) -> None:
-    assert ("join = " in run(line, environment)) == (not peers)
+    assert ("raftcoord serve --name" in run(line, environment)) == (not peers)
     assert planned(directory) == peers
 
 
@@ -72,5 +72,5 @@ def test_comparison_needs_no_complete_settings() -> None:
 
 
 def test_comparison_reports_an_unusable_configuration_file() -> None:
-    with pytest.raises(CommandError, match="missing"):
-        run("recover --data-dir old --config missing")
+    with pytest.raises(CommandError, match=r"missing\.toml"):
+        run("recover --data-dir old --config missing.toml")
