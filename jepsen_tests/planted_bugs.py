@@ -12,7 +12,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from typing import Final
 
-from jepsen_tests.releases import PUBLISHED
 from jepsen_tests.settings import NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY, UNACKNOWLEDGED_RENEWALS, Settings
 
 DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
@@ -44,7 +43,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("removed_token_keeps_sessions", "register", ("tokens",), 20, 1),
     ("sequential_boot_ids", "register", ("folders",), 20, 2),
     ("full_disk_exits_process", "register", ("full",), 12, 1),
-    ("0.4.0", "register", ("damage",), 20, 7),  # that release guessed where a corrupt log had ended
+    ("vote_floor_ignored_after_corruption", "register", ("damage",), 20, 7),
     (NO_IDEMPOTENCY_KEYS, "register", ("gateways",), 8, 1),
     (NO_IDEMPOTENCY_KEYS, "queue", ("gateways",), 8, 1),
     (NO_READINESS_DELAY, "lock", ("rollout",), 10, 1),
@@ -62,7 +61,7 @@ def planted_runs() -> list[Settings]:
 
 def plant_bug(name: str) -> AbstractContextManager[None]:
     """Return a context manager that plants a bug from tests/simulation/broken, or none if `name` is empty."""
-    if name in ("", NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY, *PUBLISHED):  # the suite plants these itself
+    if name in ("", NO_IDEMPOTENCY_KEYS, NO_READINESS_DELAY):  # the suite plants these itself
         return nullcontext()
     if name == UNACKNOWLEDGED_RENEWALS:
         return _start_broken_keepers()

@@ -1,11 +1,9 @@
-"""Upgrades a cluster from the first release through each later one, during membership changes."""
+"""Upgrades a cluster from the previous release to this one and a future one, during membership changes."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -22,11 +20,9 @@ from jepsen_tests.nemesis.operator import (
     wait_for_stable_membership,
     wait_until,
 )
-from jepsen_tests.releases import EARLIER, unpack
+from jepsen_tests.releases import PREVIOUS
 from jepsen_tests.settings import REPLICAS
 from raftcoord.protocol.versions import THIS_RELEASE
-
-_FIRST, *_LATER = EARLIER
 
 
 class Release(NamedTuple):
@@ -36,17 +32,13 @@ class Release(NamedTuple):
     options: tuple[str, ...] = ()
 
 
-def _later_releases(directory: Path) -> Iterator[Release]:
-    """Yield the later published releases, then the current code, then a simulated future release."""
-    yield from (Release(unpack(release, directory)) for release in _LATER)
-    yield Release(ROOT)
-    yield Release(ROOT, ("--next-release",))
+_LATER_RELEASES: Final = Release(ROOT), Release(ROOT, ("--next-release",))  # the second is simulated
 
 
 async def _upgrade_through_releases(context: FaultContext) -> str:
     """Install each release in turn, adding, removing and replacing members while versions are mixed."""
     cluster, versions = context.cluster, []
-    for release in _later_releases(cluster.directory):
+    for release in _LATER_RELEASES:
         await _install((await cluster.leader_first(context.rng))[-1], release)
         new_member = await add(cluster)  # still runs the old release
         cluster.code, cluster.options = release.code, [*release.options]
@@ -63,12 +55,7 @@ async def _upgrade_through_releases(context: FaultContext) -> str:
         versions.append(await _finalize(cluster))
         await verify(cluster)
         await wait_until(lambda: _have_same_members(cluster), "all replicas agree on the membership")
-    # A release may share the cluster version of its predecessor, and so may the current code.
-    *published, current, future = versions
-    if (
-        any(later - earlier not in (0, 1) for earlier, later in itertools.pairwise(published))
-        or not published[-1] <= current == THIS_RELEASE.max_version < future
-    ):
+    if versions != [THIS_RELEASE.max_version, THIS_RELEASE.max_version + 1]:
         raise InvariantViolated(f"the cluster version did not follow the releases: {versions}")
     return f"the cluster went through versions {', '.join(map(str, versions))}"
 
@@ -97,9 +84,9 @@ def _member(status: dict[str, Any]) -> tuple[str, str, str]:
 
 
 FAMILY: Final = FaultFamily(
-    description="a cluster of the first release is upgraded to each later one, during membership changes",
+    description="the previous release is upgraded to this one and a future one, during membership changes",
     faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
-    script=Script(replicas=REPLICAS, seconds=20.0 * (len(EARLIER) + 1)),  # clients outlast every upgrade
-    initial_release=_FIRST,
+    script=Script(replicas=REPLICAS, seconds=60.0),  # clients outlast every upgrade
+    initial_release=PREVIOUS,
 )

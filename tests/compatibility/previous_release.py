@@ -10,6 +10,7 @@ The CLI's golden file is compared line by line, so that one accepted difference 
 from __future__ import annotations
 
 import argparse
+import ast
 import json
 import os
 import re
@@ -22,12 +23,18 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from jepsen_tests.releases import EARLIER, PUBLISHED, ROOT, is_in_git_history
+from jepsen_tests.releases import PREVIOUS, PUBLISHED, ROOT, is_in_git_history
 from tests.compatibility.release_records import ACCEPTED, matches
 
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
 PLUGINS: Final = ["sampling", "expected_leaks"]
 GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
+# Test support that the release's tests import from the package, and where it is now.
+MOVED: Final = {
+    "simulator": "simulator",
+    "testing/queue_model.py": "simulator/checks/queue_model.py",
+    "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
+}
 
 
 def golden_lines(text: str) -> Counter[tuple[int, str]]:
@@ -87,6 +94,38 @@ def compare(tree: Path, package: Path, tests: list[str], options: list[str], acc
     return 1 if differences else 0
 
 
+def with_moved_modules(tree: Path) -> Path:
+    """Return a copy of the package that also has the modules in `MOVED` under their released names."""
+    package: Path = shutil.copytree(ROOT / "raftcoord", tree.with_name("current"))
+    shutil.copytree(ROOT / "simulator", tree / "simulator")  # the moved modules import it
+    for old, new in MOVED.items():
+        (shutil.copytree if (ROOT / new).is_dir() else shutil.copy)(ROOT / new, package / old)
+    return package
+
+
+def define_deleted_names(tree: Path, package: Path) -> None:
+    """Define in `package` each deleted name that the tests in `tree` import from it.
+
+    Then only the tests that use the name fail, and not every test that shares a file or a harness with them.
+    An integer keeps its released value, because tests compute parameters from it. Anything else is useless.
+    """
+    nodes = (node for file in tree.glob("*tests/**/*.py") for node in ast.walk(ast.parse(file.read_bytes())))
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("raftcoord."):
+            path = package.joinpath(*node.module.split(".")[1:])
+            module = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+            module.parent.mkdir(parents=True, exist_ok=True)
+            source = module.read_text("utf-8") if module.exists() else ""
+            for name in (alias.name for alias in node.names):
+                is_submodule = (path / name).is_dir() or (path / f"{name}.py").exists()
+                if not is_submodule and not re.search(rf"\b{name}\b", source):
+                    released = tree / "raftcoord" / module.relative_to(package)
+                    text = released.read_text("utf-8") if released.exists() else ""
+                    integer = re.search(rf"^{name}(?:: Final)? = ([\d_]+)(?:  #|$)", text, re.MULTILINE)
+                    source += f"\n{name} = {integer[1] if integer else 'object()'}\n"
+                    module.write_text(source, "utf-8")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tests", nargs="*", default=SUITES, help="the release's test paths or test ids")
@@ -94,7 +133,7 @@ def main() -> int:
     parser.add_argument("--jobs", default="logical", help="number of pytest workers; 0 runs serially")
     parser.add_argument("--share", type=float, default=1.0, help="run this share of the tests, such as 0.1")
     parser.add_argument("--seed", default="0", help="chooses the tests for --share")
-    arguments, release = parser.parse_args(), EARLIER[-1]
+    arguments, release = parser.parse_args(), PREVIOUS
     if not is_in_git_history(release):
         sys.exit(
             f"The Git history lacks release {release}. Use a full clone, or run `git fetch --unshallow`."
@@ -109,7 +148,9 @@ def main() -> int:
         subprocess.run(["git", "-C", tree, "checkout", "--quiet", "--detach", PUBLISHED[release]], check=True)
         print(f"Running the tests of {release} on the current package:", flush=True)
         sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
-        return compare(tree, ROOT / "raftcoord", [*sample, *arguments.tests], options, accepted)
+        package = with_moved_modules(tree)
+        define_deleted_names(tree, package)
+        return compare(tree, package, [*sample, *arguments.tests], options, accepted)
 
 
 if __name__ == "__main__":

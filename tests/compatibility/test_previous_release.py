@@ -2,7 +2,12 @@
 
 import pytest
 
-from tests.compatibility.previous_release import GOLDEN_FILE, compare, golden_differences
+from tests.compatibility.previous_release import (
+    GOLDEN_FILE,
+    compare,
+    define_deleted_names,
+    golden_differences,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +54,24 @@ def test_changed_result_and_failed_import_are_differences(run, capsys, options):
 
 def test_accepted_differences_pass(run):
     assert run(["*::test_changed", "test_import.py", "*get => 1"]) == 0
+
+
+USES_DELETED_NAMES = """
+from raftcoord.kept import KEPT, deleted_function
+from raftcoord.deleted import LIMIT, DeletedClass
+def test_kept(): assert KEPT + LIMIT == 101
+def test_function(): deleted_function()
+def test_class(): DeletedClass()
+"""
+
+
+def test_deleted_internal_name_fails_only_the_tests_that_use_it(run, tmp_path, capsys):
+    (tmp_path / "tree/tests/test_deleted.py").write_text(USES_DELETED_NAMES)
+    (tmp_path / "current/kept.py").write_text("KEPT = 1")
+    (tmp_path / "tree/raftcoord/deleted.py").write_text("LIMIT = 100  # items")
+    define_deleted_names(tmp_path / "tree", tmp_path / "current")
+    assert run(["*::test_function", "*::test_class"], tests=["tests/test_deleted.py"]) == 0
+    assert "Accepted differences: 2\n" in capsys.readouterr().out
 
 
 LEAKING_TESTS = """

@@ -1,4 +1,4 @@
-"""Workers in every language, and of a release without groups, share a grouped queue through leader kills."""
+"""Workers in every language, and of the previous release, share a grouped queue through leader kills."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Queue
 from tests.conformance.drivers import FINAL, Driver
 from tests.conformance.workloads import FAILING_EVERY, TTL_MS
@@ -15,7 +15,6 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-BEFORE_GROUPS = "0.15.0"
 GROUPS = "a", "b"
 BACKLOG = 10  # per group and round
 ROUNDS_MAX = 20
@@ -94,11 +93,11 @@ def test_group_checker_detects_overtaking_and_exceeded_limits(events, limit, vio
 
 @pytest.fixture
 def old_driver(programs, cluster, token, history, tmp_path):
-    if not is_in_git_history(BEFORE_GROUPS):
+    if not is_in_git_history(PREVIOUS):
         pytest.skip("needs the full Git history")
     environment = {"RAFTCOORD_TOKEN": token, "RAFTCOORD_ADDRESS": cluster.address}
-    environment["PYTHONPATH"] = str(unpack(BEFORE_GROUPS, tmp_path))
-    with Driver(BEFORE_GROUPS, programs["python"], history, environment, proxy=None) as driver:
+    environment["PYTHONPATH"] = str(unpack(PREVIOUS, tmp_path))
+    with Driver(PREVIOUS, programs["python"], history, environment, proxy=None) as driver:
         yield driver
 
 
@@ -127,4 +126,4 @@ def test_all_workers_keep_group_order_and_limits_through_leader_kills(
         for worker in load.workers:
             assert worker.events(*FINAL) == [], worker.driver.language
             for event in worker.events("started"):
-                assert event["group"] == (None if worker.driver is old_driver else event["value"]["group"])
+                assert event["group"] == event["value"]["group"]

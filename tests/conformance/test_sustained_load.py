@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Pub, Variable
 from tests.conformance.drivers import FINAL, Driver, build_go, build_typescript
 from tests.conformance.fault_proxy import FaultProxy
@@ -19,7 +19,6 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 LANGUAGES = "go", "typescript"
-PREVIOUS = "0.5.0"  # the last release without numbered writes
 
 
 @pytest.fixture
@@ -97,7 +96,6 @@ def previous_gateway(cluster, tmp_path_factory):
         pytest.skip("needs the full Git history")
     code = unpack(PREVIOUS, tmp_path_factory.mktemp("gateway"))
     with GatewayProcess(cluster.address, environment={"PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}) as old:
-        assert old.post("session/open", {}).status == 404
         yield old
 
 

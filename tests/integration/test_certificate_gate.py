@@ -18,7 +18,7 @@ import pytest
 
 import raftcoord
 from jepsen_tests.live.deployment import CannotStart, Deployment
-from jepsen_tests.releases import EARLIER, is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Admin, CertificateError, Client, LocalCluster, Variable
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.protocol.authentication import CERTIFICATE_NEEDED, PROVE
@@ -244,13 +244,13 @@ def test_config_option_presents_the_certificate_of_the_replica(cluster, company)
     assert run("quota", "list", "--config", cluster.config_file(0))[0] == code == 0
 
 
-@pytest.mark.skipif(not is_in_git_history(EARLIER[-1]), reason="needs a git checkout")
-def test_client_of_release_0_13_learns_that_it_needs_a_certificate(cluster, tmp_path):
+@pytest.mark.skipif(not is_in_git_history(PREVIOUS), reason="needs a git checkout")
+def test_client_of_previous_release_learns_that_it_needs_a_certificate(cluster, tmp_path):
     program = f"import raftcoord; raftcoord.Client({cluster.address!r}).connect()"
     environment = os.environ | {"RAFTCOORD_TOKEN": cluster.token}
     done = subprocess.run(
         [sys.executable, "-c", program],
-        cwd=unpack("0.13.0", tmp_path),
+        cwd=unpack(PREVIOUS, tmp_path),
         env=environment,
         capture_output=True,
         text=True,

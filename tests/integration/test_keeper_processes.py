@@ -17,7 +17,7 @@ import time
 import psutil
 import pytest
 
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Admin, Client, LocalCluster, Lock, Variable
 from tests.integration.processes import CLI
 from tests.support.debugger import run_under_debugger
@@ -173,13 +173,13 @@ def test_busy_holder_keeps_its_lock_through_a_failover_and_loses_it_when_killed(
         assert Lock("job", client).acquire(timeout=60)
 
 
-@pytest.mark.skipif(not is_in_git_history("0.13.0"), reason="needs a git checkout")
-def test_busy_holder_keeps_its_lock_on_a_replica_of_an_earlier_release(start, tmp_path):
+@pytest.mark.skipif(not is_in_git_history(PREVIOUS), reason="needs a git checkout")
+def test_busy_holder_keeps_its_lock_on_a_replica_of_the_previous_release(start, tmp_path):
     listen, peer = free_addresses(2)
     flags = "--name=r1", f"--data-dir={tmp_path}/data", f"--listen={listen}", f"--peer=r1={peer}"
     command = [sys.executable, "-m", "raftcoord", "serve", *flags, "--ops-listen="]
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    with subprocess.Popen(command, cwd=unpack("0.13.0", tmp_path), **quiet) as replica:
+    with subprocess.Popen(command, cwd=unpack(PREVIOUS, tmp_path), **quiet) as replica:
         try:
             assert start(BUSY_HOLDER, env={"RAFTCOORD_ADDRESS": listen}).stdout.read() == "held\nkept\n"
         finally:

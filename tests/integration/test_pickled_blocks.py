@@ -69,9 +69,11 @@ print(task(), pickle.loads(cloudpickle.dumps(task))())
 
 
 @pytest.mark.skipif(not releases.is_in_git_history("0.11.0"), reason="needs the Git history")
-@pytest.mark.parametrize("is_sender_older", [True, False])
-def test_decorated_task_runs_in_another_release_and_travels_on(cluster, tmp_path, is_sender_older):
-    older = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(releases.unpack("0.11.0", tmp_path))}}
+@pytest.mark.parametrize(  # a pickle of any release may have been stored
+    ("release", "is_sender_older"), [("0.11.0", True), (releases.PREVIOUS, True), (releases.PREVIOUS, False)]
+)
+def test_decorated_task_runs_in_another_release_and_travels_on(cluster, tmp_path, release, is_sender_older):
+    older = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(releases.unpack(release, tmp_path))}}
     sender, worker = (older, {}) if is_sender_older else ({}, older)
     task = subprocess.check_output([sys.executable, "-c", DECORATED, cluster.address], **sender)
     assert subprocess.check_output([sys.executable, "-c", LOAD_TWICE], input=task, **worker) == b"True True\n"

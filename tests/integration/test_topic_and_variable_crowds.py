@@ -11,7 +11,7 @@ import sys
 import pytest
 from aiohttp import ClientSession, TCPConnector, web
 
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import LocalCluster, aio
 from raftcoord.local.replica_process import ReplicaProcess
 
@@ -83,7 +83,6 @@ def test_crowd_has_no_gap_or_repeat_and_ends_on_the_latest_value(stream):
         assert values == (list(range(LAST + 1)) if stream is subscribe else sorted({*values, LAST}))
 
 
-WITHOUT_PUSHES = "0.13.0"
 WORKER = """
 import sys, raftcoord
 with raftcoord.Client(sys.argv[1], session_ttl=120, timeout=120):
@@ -126,14 +125,14 @@ async def follow_through_faults(cluster, workers, install):
     tasks = [asyncio.create_task(listen(sub)) for sub in subs]
     try:
         await deliver()
-        for has_pushes, faults in (True, [cluster.kill, cluster.pause]), (False, []):
+        for is_old, faults in (False, [cluster.kill, cluster.pause]), (True, []):
             for index in range(3):
-                await asyncio.gather(deliver(), asyncio.to_thread(install, index, is_old=not has_pushes))
+                await asyncio.gather(deliver(), asyncio.to_thread(install, index, is_old=is_old))
             for fault in faults:
                 while not await is_pushed():
                     pass
                 await fail_leader(fault)
-            while await is_pushed() != has_pushes:
+            while not await is_pushed():
                 pass
     finally:
         for task in tasks:
@@ -144,10 +143,10 @@ async def follow_through_faults(cluster, workers, install):
 def test_topic_connections_have_no_gap_or_repeat_through_upgrade_failovers_and_rollback(
     tmp_path, monkeypatch
 ):
-    if not is_in_git_history(WITHOUT_PUSHES):
-        pytest.skip(f"the git history of this checkout does not include release {WITHOUT_PUSHES}")
+    if not is_in_git_history(PREVIOUS):
+        pytest.skip(f"the git history of this checkout does not include release {PREVIOUS}")
     old, command = {f"replica-{index}" for index in range(3)}, ReplicaProcess._command
-    launcher = f"import runpy, sys; sys.path.insert(0, {str(unpack(WITHOUT_PUSHES, tmp_path))!r}); "
+    launcher = f"import runpy, sys; sys.path.insert(0, {str(unpack(PREVIOUS, tmp_path))!r}); "
     launcher += "runpy.run_module('raftcoord.server', run_name='__main__')"
 
     def chosen(process):
@@ -161,7 +160,7 @@ def test_topic_connections_have_no_gap_or_repeat_through_upgrade_failovers_and_r
 
     monkeypatch.setattr(ReplicaProcess, "_command", chosen)
     with LocalCluster(3, election_timeout_ms=1500) as cluster, contextlib.ExitStack() as stack:
-        assert {status["version"] for status in cluster.statuses().values()} == {WITHOUT_PUSHES}
+        assert {status["version"] for status in cluster.statuses().values()} == {PREVIOUS}
         workers = []
         for _ in range(WORKERS):
             worker = subprocess.Popen([sys.executable, "-c", WORKER, cluster.address], stdout=subprocess.PIPE)

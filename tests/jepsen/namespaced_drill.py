@@ -14,7 +14,7 @@ from pathlib import Path
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.network import Network, enter_namespaces, links
 from jepsen_tests.hosts.replica import ROOT
-from jepsen_tests.releases import EARLIER, unpack
+from jepsen_tests.releases import PREVIOUS, unpack
 from raftcoord import Admin, __version__
 from raftcoord.local.lifeline import Lifeline
 from tests.jepsen.live_process import LiveProcess
@@ -35,7 +35,7 @@ def partition_and_upgrade(cluster: Cluster, network: Network, live: LiveProcess)
         asyncio.run(replica.stop())
         replica.launch.code = ROOT
         replica.start()
-        live.wait_for(f"restart: {replica.name}, from release {EARLIER[-1]} to {__version__}")
+        live.wait_for(f"restart: {replica.name}, from release {PREVIOUS} to {__version__}")
     for f in ("add", "cas", "read", "write"):  # a function that never succeeded makes a run UNKNOWN
         live.wait_for_successes(1, f)
     live.press_ctrl_c()
@@ -69,7 +69,7 @@ def main(directory: Path) -> None:
     assert enter_namespaces()
     lifeline = Lifeline(None)
     network = Network(directory, lifeline)
-    cluster = Cluster(3, network, directory, directory, lifeline, code=unpack(EARLIER[-1], directory))
+    cluster = Cluster(3, network, directory, directory, lifeline, code=unpack(PREVIOUS, directory))
     try:
         asyncio.run(cluster.heal())
         cluster.issue_tokens([])

@@ -21,7 +21,7 @@ from jepsen_tests.history import calls_of, read_events
 from jepsen_tests.hosts.network import missing_tools
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.live.timeline import Timeline
-from jepsen_tests.releases import EARLIER, is_in_git_history
+from jepsen_tests.releases import PREVIOUS, is_in_git_history
 from jepsen_tests.run import analyze
 from raftcoord import Admin, Barrier, Client, LocalCluster, Queue, Variable
 from raftcoord.local.ports import ReservedPort
@@ -33,7 +33,7 @@ RATE = 30
 TTL_MS = 12_000  # longer than any TTL that a client requests
 _NAMESPACES = ("unshare", "--net", "--mount", "nft", "add", "table", "inet", "probe")
 HAS_NAMESPACES = not missing_tools() and subprocess.run(_NAMESPACES, capture_output=True).returncode == 0
-HAS_RELEASE = is_in_git_history(EARLIER[-1])
+HAS_RELEASE = is_in_git_history(PREVIOUS)
 
 
 def contents(cluster: LocalCluster) -> list[Any]:

@@ -1,4 +1,4 @@
-"""The texts that the suite searches for are still in the package, and in the releases that it runs."""
+"""The texts that the suite searches for are still in the package, and in the previous release."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import pytest
 
 from jepsen_tests import log_messages
 from jepsen_tests.hosts.replica import ROOT
-from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
-from raftcoord.protocol.versions import THIS_RELEASE
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 
 pytestmark = pytest.mark.slow
 
@@ -33,12 +32,6 @@ def test_log_messages_matched_by_jepsen_exist_in_package() -> None:
     assert missing_from(ROOT, [*texts, "a reworded message"]) == ["a reworded message"]
 
 
-@pytest.mark.parametrize("release", PUBLISHED)
-def test_published_releases_log_removal_message_that_jepsen_matches(release: str, tmp_path: Path) -> None:
-    if not is_in_git_history(release):
-        pytest.skip("needs the Git history")
-    assert not missing_from(unpack(release, tmp_path), [log_messages.REMOVED])
-
-
-def test_jepsen_has_published_release_for_every_earlier_cluster_version() -> None:
-    assert set(THIS_RELEASE.first_releases[:-1]) <= PUBLISHED.keys()
+@pytest.mark.skipif(not is_in_git_history(PREVIOUS), reason="needs the Git history")
+def test_previous_release_logs_removal_message_that_jepsen_matches(tmp_path: Path) -> None:
+    assert not missing_from(unpack(PREVIOUS, tmp_path), [log_messages.REMOVED])

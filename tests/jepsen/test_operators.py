@@ -18,7 +18,7 @@ from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.healing import corruption_fault, crash_all
 from jepsen_tests.nemesis.operator import verify
-from jepsen_tests.releases import EARLIER, is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
 from jepsen_tests.snapshots import compare_states
 from raftcoord import aio
@@ -27,8 +27,6 @@ from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.versions import THIS_RELEASE
 
 pytestmark = pytest.mark.slow
-
-FIRST = EARLIER[0]
 
 
 async def carry_out(
@@ -57,14 +55,13 @@ async def carry_out(
         lifeline.close()
 
 
-@pytest.mark.skipif(not is_in_git_history(FIRST), reason="needs the full Git history")
-def test_cluster_survives_upgrade_through_all_releases_and_disk_rollback(tmp_path: Path) -> None:
+@pytest.mark.skipif(not is_in_git_history(PREVIOUS), reason="needs the full Git history")
+def test_cluster_survives_upgrade_from_previous_release_and_disk_rollback(tmp_path: Path) -> None:
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
-    versions, directory = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
+    versions, directory = asyncio.run(carry_out(tmp_path, *faults, code=unpack(PREVIOUS, tmp_path)))
     current = THIS_RELEASE.max_version
-    assert "versions 2, 3, 4, 5, 6, 7, " in versions
-    assert versions.endswith(f"{current}, {current + 1}")
+    assert versions.endswith(f"versions {current}, {current + 1}")
     assert "was rolled back, and rejoined" in directory
 
 
@@ -73,8 +70,7 @@ def test_replica_rejoins_after_log_segment_is_zeroed(tmp_path: Path) -> None:
     assert "rejoined after the segments from" in text
 
 
-@pytest.mark.skipif(not is_in_git_history("0.4.0"), reason="needs the full Git history")
-def test_jepsen_detects_acknowledged_write_lost_by_release_0_4_0(
+def test_jepsen_detects_acknowledged_write_lost_with_the_log_tail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lose_all_recent_writes(target: Target) -> str:
@@ -85,7 +81,7 @@ def test_jepsen_detects_acknowledged_write_lost_by_release_0_4_0(
     )
     monkeypatch.setattr("jepsen_tests.nemesis.healing.ELECTION_S", 60)  # the wait ends with the election
     with pytest.raises(InvariantViolated, match="an acknowledged write was lost"):
-        asyncio.run(carry_out(tmp_path, ("damage", "lost tail"), code=unpack("0.4.0", tmp_path)))
+        asyncio.run(carry_out(tmp_path, ("damage", "lost tail"), variant="missing_mark_skips_the_check"))
 
 
 def test_jepsen_detects_premature_cluster_version_bump(tmp_path: Path) -> None:
