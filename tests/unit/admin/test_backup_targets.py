@@ -36,7 +36,8 @@ def test_dash_as_a_source_says_to_save_the_backup(capsys: pytest.CaptureFixture[
     assert "save it to a file" in capsys.readouterr().err
     write_backup(Path("store.backup"), Harness().machine)
     os.rename("store.backup", "-")
-    assert run(["backup", "inspect", "-"]) == 0
+    assert run(["backup", "inspect", "-"]) == 2
+    assert run(["backup", "inspect", "./-"]) == 0
 
 
 def test_directory_is_not_called_a_stream() -> None:
