@@ -261,4 +261,6 @@ def test_message_failpoints_cover_all_common_peer_messages() -> None:
         m.READ_INDEX,
         m.READ_INDEX_REPLY,
     }
-    assert kinds == set(m._SCHEMAS) - rare
+    assert (
+        kinds == {m.APPEND, m.APPEND_REPLY, *m._SCHEMAS} - rare
+    )  # appends and their replies have no envelope
