@@ -103,6 +103,16 @@ def test_workers_raise_while_several_clients_could_be_meant(output):
     assert output(source) == ["first@1", *["raises", "outer@1"] * 2, "raises", "request@1", "1", "outer@1"]
 
 
+def test_process_without_workers_writes_no_file(output):
+    source = """
+        import os
+        from raftcoord import Client
+        with Client(ONE):
+            os._exit(0)  # as a forked job does, which would leave the file behind
+    """
+    assert output(source) == []
+
+
 def test_workers_raise_if_their_parent_cannot_list_its_clients(output):
     source = """
         import errno, tempfile
