@@ -108,6 +108,18 @@ def test_upgrade_from_previous_chart_keeps_objects_and_hides_old_secret(
     plane.run("helm rollback raftcoord")
 
 
+@pytest.mark.parametrize("install", ["old --set ", "chart --set bootstrap=auto,"])
+def test_upgrade_ends_automatic_bootstrap_despite_reused_values(plane: ControlPlane, install: str) -> None:
+    def arguments() -> list[str]:
+        (container,) = plane.get("statefulsets")["raftcoord"]["spec"]["template"]["spec"]["containers"]
+        return container.get("args", [])
+
+    plane.run(f"helm install raftcoord {install}image=raftcoord")
+    assert "manual" not in arguments()
+    plane.run("helm upgrade raftcoord chart --reuse-values")
+    assert arguments() == ["serve", "--bootstrap", "manual"]
+
+
 def test_upgrade_keeps_secret_that_previous_chart_took_from_settings(plane: ControlPlane) -> None:
     """The previous chart rendered RAFTCOORD_SECRET twice, which only a client-side apply accepts."""
     client_side = "--server-side=false" if "--server-side" in plane.run("helm install --help") else ""
