@@ -16,7 +16,7 @@ def answer() -> int:
     """Return the cached result. On a miss, one client computes it while the others wait."""
     result = shared.get(default=None)
     if result is None:
-        with Lock("answer", fenced=True):
+        with Lock("answer"):
             result = shared.get(default=None)  # another client may have computed it meanwhile
             if result is None:
                 print("computing")

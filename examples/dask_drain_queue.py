@@ -29,7 +29,7 @@ def take_until_end(_: int) -> list[int]:
 
 def take_while_there_are_some(_: int) -> list[int]:
     """Take items until the queue is empty, one task at a time."""
-    queue, lock = Queue("numbers"), Lock("numbers", fenced=True)
+    queue, lock = Queue("numbers"), Lock("numbers")
     taken: list[int] = []
     while True:
         with lock:

@@ -35,7 +35,7 @@ def add_without_lock(number: int, work: Work = work) -> int:
 
 def add_under_lock(number: int, work: Work = work) -> int:
     """Add one to the counter while holding the lock."""
-    with Lock("counter", fenced=True):
+    with Lock("counter"):
         return add_without_lock(number, work)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftcoord import aio
 from raftcoord.client.core import Core
 from raftcoord.client.follower_reads import READ_TIMEOUT_S, FollowerReads
-from raftcoord.client.holdings import Hold
+from raftcoord.client.hold import Hold
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.call import UNANSWERED, Call, State

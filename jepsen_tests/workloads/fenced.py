@@ -1,4 +1,4 @@
-"""Fenced lock workload: clients increment a variable with a read and a write, under a `fenced=True` lock.
+"""Fenced lock workload: clients increment a variable with a read and a write, under a default lock.
 
 Some holders pause in between, until their session has expired. If such a write took effect, two increments
 would write the same number.
@@ -41,7 +41,7 @@ class Fenced:
         """Read every total. Also acquire every lock, because a new round would hide a stuck one."""
         for key in sorted(keys.get("increment", set())):
             await worker.call("read_total", key, None, _read(worker, key))
-            lock = await worker.objects.make_handle("Lock", key, fenced=True)
+            lock = await worker.objects.make_handle("Lock", key)
             granted = await acquire(worker, lock, "acquire_fenced", key, lock.acquire, waits=False)
             if granted.is_ok:
                 await release(worker, lock, "release_fenced", key, granted)
@@ -58,7 +58,7 @@ async def _read(worker: Worker, key: str) -> Any:
 
 async def _increment(worker: Worker, key: str, round_number: int) -> int:
     objects = worker.objects
-    lock = await objects.make_handle("Lock", key, fenced=True)
+    lock = await objects.make_handle("Lock", key)
     variable = await objects.make_handle("Variable", key, type=int)
     if not await objects.invoke(lock.acquire, timeout=WAIT_S):
         raise Refused("the wait timed out")

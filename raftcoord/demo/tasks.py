@@ -41,7 +41,7 @@ def increment_without_lock(_: int) -> int:
 
 def increment_under_lock(_: int) -> int:
     """Increment with a read-modify-write that a lock protects."""
-    with Lock("counter-lock", fenced=True):
+    with Lock("counter-lock"):
         return increment_without_lock(_)
 
 

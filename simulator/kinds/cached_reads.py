@@ -59,7 +59,7 @@ async def _pipeline(caller: Caller, step: Step) -> Any:
 
 async def _fenced(caller: Caller, step: Step) -> Any:
     client = caller.objects.client
-    async with aio.Lock(f"{step.name} lock", client, fenced=True):
+    async with aio.Lock(f"{step.name} lock", client):
         return await aio.Variable[int](step.name, client).add()
 
 

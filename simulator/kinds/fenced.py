@@ -24,9 +24,9 @@ from simulator.scenarios.scenario import Step
 
 # By `Step.name`. Each takes the client, and returns a method that takes a timeout and returns a block.
 BLOCKS: Final[dict[str, Callable[[aio.Client], Any]]] = {
-    "fenced lock": lambda client: aio.Lock("fenced", client, fenced=True).hold,
-    "fenced rwlock": lambda client: aio.RWLock("fenced", client, fenced=True).write,
-    "fenced election": lambda client: aio.Election("fenced", None, client, fenced=True).hold,
+    "fenced lock": lambda client: aio.Lock("fenced", client).hold,
+    "fenced rwlock": lambda client: aio.RWLock("fenced", client).write,
+    "fenced election": lambda client: aio.Election("fenced", None, client).hold,
     "fenced semaphore": lambda client: aio.Semaphore(1, "fenced", client, fenced=True).hold,
 }
 _WORK_STEPS: Final = 5

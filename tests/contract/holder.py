@@ -49,7 +49,7 @@ async def holding(objects, lock):
 
 
 async def exclusion(objects, seen):
-    seen += [objects.outer.fence, bool(await result(objects.twin.acquire(blocking=False)))]
+    seen += [objects.outer.fence, await result(objects.twin.acquire(blocking=False)) is not False]
     await result(objects.data.set("inside"))
     await result(objects.done.get())
 
@@ -59,6 +59,15 @@ async def fenced_write(objects, seen):
     await result(objects.go.get())
     await result(objects.data.set("stale"))
     seen.append("written")
+
+
+async def grouped_job(objects, seen):
+    claim = await result(objects.queue.claim())
+    async with holding(objects, claim):
+        await result(objects.data.set(claim.fence))
+        await result(objects.go.get())
+        await result(objects.data.set(claim.value))
+        seen.append("written")
 
 
 async def wait_for_lock(objects, seen):

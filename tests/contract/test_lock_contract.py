@@ -43,6 +43,7 @@ ROUTES = [
 ]
 
 NO_RLOCK = "integrations/dask.md", "`raftcoord.dask` has no reentrant lock"
+NO_CLAIMS = "integrations/dask.md", "Its `Queue` has no claims"
 NO_PLUGIN_TTL = (
     "integrations/dask.md",
     "The plugin's `session_ttl` does not apply to an object with a namespace",
@@ -52,7 +53,8 @@ EXCLUDED = {
     ("reentry", "dask"): NO_RLOCK,
     ("reentry", "dask-async"): NO_RLOCK,
     ("reentry", "redirected"): NO_RLOCK,
-    ("fenced_write", "redirected"): ("reference/dask-behavior.md", "A redirected lock is not fenced"),
+    ("unfenced_write", "redirected"): ("reference/dask-behavior.md", "A redirected lock cannot opt out"),
+    **{("grouped_job", api): NO_CLAIMS for api in ("dask", "dask-async", "redirected")},
     ("granted_ttl", "decorated task"): NO_PLUGIN_TTL,
     ("granted_ttl", "actor argument"): NO_PLUGIN_TTL,
 }
@@ -146,7 +148,7 @@ def test_holders_exclude_each_other_and_tokens_grow(cell):
     assert cell.data.get(WAIT) == "inside"
     assert not cell.outer.acquire(blocking=False)
     fence, has_second_handle_acquired = cell.outcome()
-    assert not has_second_handle_acquired
+    assert has_second_handle_acquired is False
     with cell.outer.hold(timeout=0):
         assert earlier < fence < cell.outer.fence
 
@@ -162,8 +164,8 @@ def test_objects_stay_in_their_namespace(cell, cluster):
 
 
 @every_route("fenced_write")
-def test_fenced_write_fails_after_the_loss(cell):
-    cell.start("fenced_write", fenced=True)
+def test_write_fails_after_the_loss(cell):
+    cell.start("fenced_write")
     assert cell.data.get(WAIT) == "held"
     cell.end_session(cell.outer.holder())
     with cell.outer.hold(WAIT):
@@ -171,6 +173,27 @@ def test_fenced_write_fails_after_the_loss(cell):
         cell.go.set(True)
         assert cell.outcome() == ["LockLost"]
     assert cell.data.get() == "rival's"
+
+
+@every_route("unfenced_write")
+def test_write_passes_after_the_loss_of_a_lock_that_opts_out(cell):
+    cell.start("fenced_write", fenced=False)
+    assert cell.data.get(WAIT) == "held"
+    cell.end_session(cell.outer.holder())
+    cell.go.set(True)
+    assert cell.outcome() == ["written", "LockLost"]
+    assert cell.data.get() == "stale"
+
+
+@every_route("grouped_job")
+def test_grouped_job_cannot_write_after_its_claim_was_taken_back(cell):
+    cell.queue.put("paid", group="order")
+    cell.start("grouped_job")
+    cell.queue.take_back(cell.data.get(WAIT))
+    cell.data.set("shipped")
+    cell.go.set(True)
+    assert cell.outcome() == ["LockLost"]
+    assert cell.data.get() == "shipped"
 
 
 @every_route("wait_for_lock")
@@ -188,7 +211,7 @@ def test_holder_that_loses_its_lock_while_waiting_gets_no_item(cell):
     cell.start("wait_for_item")
     cell.end_session(cell.waiter_of("queue"))
     cell.queue.put("order")
-    assert cell.outcome() == ["SessionLost"]
+    assert cell.outcome() == ["LockLost"]
     assert cell.queue.get(timeout=0) == "order"
 
 

@@ -75,10 +75,9 @@ def test_sync_lock_hold_acquires_with_timeout_and_releases_on_exit(
     assert (work.__name__, work.__doc__) == ("work", "Work.")
     assert is_free()
 
-    acquire: Any = lock.acquire  # annotated as returning bool
-    with acquire(timeout=1):
+    with lock.hold(timeout=1):
         assert not is_free()
-        with pytest.raises(raftcoord.CallTimeout), rival.acquire(timeout="50ms"):
+        with pytest.raises(raftcoord.CallTimeout), rival.hold(timeout="50ms"):
             pytest.fail("the block must not run")
     assert is_free()
     with pytest.raises(ZeroDivisionError), lock.hold():

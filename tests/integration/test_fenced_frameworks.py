@@ -13,7 +13,7 @@ from dramatiq.results import Results
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 
-from raftcoord import Client, Lock, LockLost, Variable, aio
+from raftcoord import Client, Lock, LockLost, Queue, Variable, aio
 from raftcoord.celery import pipeline
 from raftcoord.dramatiq import Broker
 from raftcoord.dramatiq.backends import RateLimiterBackend, ResultBackend
@@ -49,18 +49,71 @@ def test_thread_pool_write_under_lost_fenced_lock_warns(client, caplog):
     assert eventually(lambda: "write_not_fenced" in caplog.text)
 
 
-@pytest.mark.parametrize("fenced", [False, True])
-@pytest.mark.parametrize("block", [lambda lock: lock, Lock.hold, Lock.acquire])
-def test_fenced_block_that_ends_on_another_thread_warns_once(client, caplog, block, fenced):
+@pytest.mark.parametrize("block", [lambda lock: lock, Lock.hold])
+def test_lost_block_that_ends_on_another_thread_frees_the_first_thread(client, block):
     def dependency():
-        with block(Lock("l", fenced=fenced)):
+        with block(Lock("l")):
             yield
 
-    with ThreadPoolExecutor(1) as pool:
-        for steps in (dependency(), dependency()):
-            next(steps)
-            pool.submit(list, steps).result()
-    assert caplog.text.count("fenced_block_changed_thread") == fenced
+    next(steps := dependency())
+    client.run(lose_session(client.aio))
+    with pytest.raises(LockLost):
+        Variable("x").add()
+    with ThreadPoolExecutor(1) as pool, pytest.raises(LockLost):
+        pool.submit(list, steps).result()
+    assert Variable("x").add() == 1
+
+
+def leak_and_write(client, leaked):
+    """Run one job, and return whether its writes before and after it lost a lock were rejected."""
+
+    def is_rejected():
+        with contextlib.suppress(LockLost):
+            return not Variable("x", client).add()
+        return True
+
+    before = is_rejected()
+    leaked.append(Lock(client=client))
+    leaked[-1].acquire()
+    client.run(lose_session(client.aio))
+    return before, is_rejected()
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_lock_leaked_by_a_job_of_work_spares_later_jobs(cluster, client, concurrency):
+    jobs, leaked, seen = Queue("jobs", group_limit=1), [], []
+    jobs.put_many(range(4), group="one at a time")
+    with Client(cluster.address, namespace=client.namespace) as other:
+        jobs.work(lambda _: seen.append(leak_and_write(other, leaked)), concurrency=concurrency, timeout=0.5)
+    assert seen == [(False, True)] * 4
+
+
+def test_lock_leaked_by_a_celery_task_spares_later_tasks_but_not_their_caller(client):
+    leaked = []
+
+    @Celery(set_as_current=False).task(shared=False)
+    def job():
+        return leak_and_write(client, leaked)
+
+    assert [job.apply().get(), job.apply().get()] == [(False, True)] * 2
+    with contextlib.suppress(LockLost), Lock("caller"):
+        job.apply()
+        outcome = job.apply().get()
+    assert outcome == (True, True)
+
+
+def test_lock_leaked_by_a_dramatiq_actor_spares_later_messages(client):
+    broker, leaked, seen = Broker(f"raftcoord://{client.address}/{client.namespace}"), [], []
+    job = dramatiq.actor(lambda: seen.append(leak_and_write(client, leaked)), actor_name="job", broker=broker)
+    worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=50)
+    with contextlib.closing(broker.client):
+        worker.start()
+        try:
+            job.send(), job.send()
+            assert eventually(lambda: len(seen) == 2)
+        finally:
+            worker.stop()
+    assert seen == [(False, True)] * 2
 
 
 def test_async_fastapi_dependency_fences_only_its_own_request(client):

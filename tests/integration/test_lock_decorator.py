@@ -1,4 +1,4 @@
-"""`@lock.hold()` warns if another decorator hides a generator or coroutine whose body runs unlocked."""
+"""`@lock.hold()` raises if another decorator hides a generator or coroutine whose body would run unlocked."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import functools
 
 import pytest
 
-from raftcoord import Lock
+from raftcoord import Lock, aio
 
 
 def then(finish):
@@ -40,33 +40,27 @@ def enter(manager):
         return [is_locked]
 
 
-@then(asyncio.run)
-async def enter_async(manager):
-    async with manager as is_locked:
-        return [is_locked]
-
-
 @pytest.mark.parametrize(
-    ("function", "run"),
+    "function",
     [
-        (contextlib.contextmanager(generator), enter),
-        (contextlib.contextmanager(delegating_generator), enter),
-        (contextlib.asynccontextmanager(async_generator), enter_async),
-        (then(iter)(generator), list),
-        (then(lambda result: result)(coroutine), asyncio.run),
+        contextlib.contextmanager(generator),
+        contextlib.contextmanager(delegating_generator),
+        contextlib.asynccontextmanager(async_generator),
+        then(iter)(generator),
+        then(lambda result: result)(coroutine),
     ],
 )
-def test_decorator_warns_if_the_body_runs_unlocked(client, function, run):
+def test_decorator_raises_if_the_body_would_run_unlocked(client, function):
     lock = Lock("deferred body")
     decorated = lock.hold()(function)
-    with pytest.warns(RuntimeWarning, match=f"'deferred body'.* the body of {function.__name__}") as caught:
-        result = decorated(lock)
-    assert [warning.filename for warning in caught] == [__file__]
+    with pytest.raises(TypeError, match=f"'deferred body'.* the body of {function.__name__}.*`with` block"):
+        decorated(lock)
     assert decorated.__wrapped__ is function
-    assert run(result) == [False]
+    assert not lock.locked()
+    with pytest.raises(TypeError, match="can only decorate an `async def`"):
+        aio.Lock("deferred body", client.aio).hold()(function)
 
 
-@pytest.mark.filterwarnings("error::RuntimeWarning")
 @pytest.mark.parametrize(
     "function",
     [

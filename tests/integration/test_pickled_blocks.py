@@ -4,7 +4,6 @@ import os
 import pickle
 import subprocess
 import sys
-from copy import copy as shallow_copy
 
 import pytest
 
@@ -33,21 +32,6 @@ def test_block_of_a_subclass_that_overrides_hold_is_unpickled(client):
     block = pickle.loads(pickle.dumps(ImpatientLock("subclass").hold()))  # noqa: S301
     with raftcoord.Lock("subclass"), pytest.raises(raftcoord.CallTimeout), block:
         pass
-
-
-def test_result_of_acquire_arrives_as_a_bool(client):
-    lock = raftcoord.Lock("result")
-    with (acquired := lock.acquire()):
-        results = pickle.loads(pickle.dumps([acquired, lock.acquire(timeout=0)]))  # noqa: S301
-    assert results[0] is True
-    assert results[1] is False
-
-
-def test_copy_of_the_result_of_acquire_releases_the_lock(client):
-    lock = raftcoord.Lock("copied")
-    with shallow_copy(lock.acquire()):
-        assert lock.locked()
-    assert not lock.locked()
 
 
 DECORATED = """

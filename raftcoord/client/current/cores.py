@@ -55,7 +55,7 @@ class Cores(Generic[_C]):
     def check_loop(self) -> bool:
         """Return False if the core's event loop is closed. Raise RuntimeError if it is another open loop."""
         core = self.current()
-        if core is None or core.is_inherited or core.loop is asyncio.get_running_loop():
+        if core is None or core.loop is asyncio.get_running_loop() or core.is_inherited:
             return True
         if not core.loop.is_closed():
             raise RuntimeError(

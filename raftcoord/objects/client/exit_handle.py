@@ -16,12 +16,11 @@ from typing import Any, Final
 
 from msgspec.structs import force_setattr, replace
 
-from raftcoord.client import fencing
 from raftcoord.client.background import start_background
 from raftcoord.client.call_owner import Owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import CLOSE_TIMEOUT_S, Core, log_unconfirmed
-from raftcoord.client.holdings import Hold
+from raftcoord.client.hold import Hold
 from raftcoord.client.session.state import ClientSession
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue.client.last_failure import interruption_reason, nack_operation
@@ -72,7 +71,6 @@ def _give_up(client: AsyncClientBase, core: Core, holds: list[Hold]) -> list[Ope
     releases = [core.final_release(hold) or _release_of(client, hold) for hold in holds]
     ended = ClientSession(b"", 0)
     ended.lost, ended.loss_reason = True, _REASON
-    fencing.rebind(core.session, {hold.fence for hold in holds}, ended)
     for hold in holds:
         force_setattr(hold, "session", ended)
         core.forget(hold)

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 from msgspec import Struct, field
 
 from raftcoord.client.call_owner import Owner, current_owner
-from raftcoord.client.holdings import Hold
+from raftcoord.client.hold import Hold
 from raftcoord.client.lease_handle import LeaseHandle
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from raftcoord.client import fencing
+from raftcoord.client.lease_handle import LeaseHandle
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock import handle
 from raftcoord.objects.lock.operations import Acquire, Release
@@ -21,8 +22,15 @@ from tests.simulation.broken.registry import patched, variant
 
 @variant
 def fencing_is_off() -> Iterator[None]:
-    """A client ignores `fenced=True`, and sends a lost holder's write in its next session."""
+    """A client ignores its fences, and sends a lost holder's write in its next session."""
     with patched(fencing, for_write=tuple):
+        yield
+
+
+@variant
+def locks_are_unfenced_by_default() -> Iterator[None]:
+    """A lock fences its holder's writes only if it has `fenced=True`."""
+    with patched(LeaseHandle, _is_fenced_by_default=False):
         yield
 
 
@@ -30,10 +38,10 @@ def fencing_is_off() -> Iterator[None]:
 def fence_checked_only_by_client() -> Iterator[None]:
     """A client checks a fenced lock before a write, but does not bind the write to the lock's session."""
 
-    async def broken(fences: Any, open_core: Any, *arguments: Any) -> Any:
+    async def broken(fences: Any, core: Any, *arguments: Any) -> Any:
         for fence in fences:
             fence.check()
-        return await (await open_core()).dispatcher.request(*arguments)
+        return await core.dispatcher.request(*arguments)
 
     with patched(fencing, request=broken):
         yield

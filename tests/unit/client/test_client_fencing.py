@@ -12,10 +12,9 @@ import pytest
 from raftcoord import aio
 from raftcoord.client import fencing
 from raftcoord.objects.semaphore.handle import SemaphoreClosed
-from raftcoord.protocol.errors import LockLost, OutcomeUnknown, RaftcoordError
-from raftcoord.protocol.sessions import CloseSession
-from raftcoord.runtime import Runtime
-from tests.support.autojump_loop import LoopClock, let_pass, until
+from raftcoord.protocol.errors import LockLost, OutcomeUnknown
+from tests.support.autojump_loop import let_pass
+from tests.support.fenced_writes import client_of, lose_session, outcome, write_everything
 
 BLOCKS = {
     "lock": partial(aio.Lock, "l"),
@@ -29,70 +28,12 @@ BLOCKS = {
 every_block = pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
 
 
-def client_of(server):
-    return aio.Client(server.config.listen, runtime=Runtime(clock=LoopClock()))
-
-
-async def lose_session(client):
-    """End the session in the cluster, and wait for the next session."""
-    session = client.session_id
-    client.core.dispatcher._start_internal(CloseSession(), None)
-    await let_pass(4)
-    await until(lambda: client.session_id not in (None, session))
-
-
-async def outcome(call):
-    try:
-        return await call
-    except LockLost:
-        return LockLost
-    except RaftcoordError as error:
-        return type(error)
-
-
-async def write_everything(client, name="x"):
-    variable, queue = aio.Variable(name, client), aio.Queue(name, 2, client)
-
-    async def change(transaction):
-        transaction.set(variable, "text")
-
-    async def overfill(transaction):
-        transaction.put(queue, 1)
-
-    async def piped():
-        async with client.pipeline() as pipeline:
-            await pipeline.set(variable, 1)
-            await pipeline.add(variable)
-
-    async def publish():
-        return await aio.Pub(name, client).put(1) > 0
-
-    writes = [
-        lambda: variable.set(1),
-        lambda: variable.add(2),
-        lambda: variable.compare_and_set(3, 4),
-        lambda: client.transact(change),
-        variable.add,
-        variable.delete,
-        variable.delete,
-        piped,
-        lambda: queue.put(1, key="k"),
-        lambda: queue.put(1, key="k"),
-        lambda: queue.put(2),
-        lambda: queue.put(3, timeout=1),
-        lambda: client.transact(overfill),
-        lambda: queue.get(timeout=1),
-        aio.Event(name, client).set,
-        publish,
-    ]
-    return [await outcome(write()) for write in writes]
-
-
 @every_block
-async def test_fenced_block_rejects_every_write_from_loss_until_release(server, block):
+@pytest.mark.parametrize("fenced", [None, True])
+async def test_fenced_block_rejects_every_write_from_loss_until_release(server, block, fenced):
     async with client_of(server) as client:
         with contextlib.suppress(LockLost):
-            async with block(fenced=True):
+            async with block(fenced=fenced):
                 await lose_session(client)
                 outcomes = await write_everything(client)
                 read = await aio.Variable("x").get(default=None)
@@ -110,11 +51,12 @@ async def test_fenced_writes_have_their_usual_results_while_lock_is_held(server,
 
 
 @every_block
-async def test_fenced_set_takes_one_request_and_block_leaves_no_fence(server, block):
+@pytest.mark.parametrize("fenced", [None, True])
+async def test_fenced_set_takes_one_request_and_block_leaves_no_fence(server, block, fenced):
     before = set(fencing.in_force)
     async with client_of(server) as client:
         for _ in range(3):
-            async with block(fenced=True):
+            async with block(fenced=fenced):
                 sent = client.core.session.state.last_sequence
                 await aio.Variable("x").set(1)
                 assert client.core.session.state.last_sequence == sent + 1
@@ -264,20 +206,72 @@ async def test_write_through_other_client_warns_and_fails_once_loss_is_known(ser
         assert await outcome(variable.add()) is LockLost
 
 
-@every_block
-@pytest.mark.parametrize("writes", [0, 2])
-async def test_first_write_under_lost_unfenced_lock_warns(server, caplog, block, writes):
+@pytest.mark.parametrize(
+    "block",
+    [*(partial(block, fenced=False) for block in BLOCKS.values()), partial(aio.Semaphore, 2, "l")],
+    ids=[*BLOCKS, "two leases"],
+)
+async def test_unfenced_block_writes_after_loss(server, caplog, block):
     async with client_of(server) as client:
-        variable = aio.Variable("x")
         with contextlib.suppress(LockLost):
             async with block():
-                await variable.add()
                 await lose_session(client)
-                await variable.get()
-                for _ in range(writes):
-                    await variable.add()
-        assert await variable.add() == writes + 2
-        assert caplog.text.count("fenced=True") == min(writes, 1)
+                await aio.Variable("x").add()
+        assert await aio.Variable("x").get(default=None) == 1
+        assert "write_not_fenced" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock", "multilock", "semaphore", "election"])
+async def test_acquire_returns_real_booleans(server, kind):
+    async with client_of(server):
+        assert await BLOCKS[kind]().acquire() is True
+        assert [await BLOCKS[kind]().acquire(timeout=timeout) is False for timeout in (0, 0.1, 2)] == [
+            True
+        ] * 3
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "election"])
+async def test_new_grant_of_mutex_replaces_fence_of_another_handle(server, kind):
+    async with client_of(server) as client:
+        first, second = BLOCKS[kind](), BLOCKS[kind]()
+        await first.acquire()
+        await lose_session(client)
+        await second.acquire()
+        assert await aio.Variable("x").add() == 1
+
+
+@pytest.mark.parametrize(
+    ("fenced", "keeps_handle", "second"), [(None, False, 1), (None, True, LockLost), (True, False, LockLost)]
+)
+async def test_default_fence_without_handle_ends_after_one_refusal(server, fenced, keeps_handle, second):
+    async with client_of(server) as client:
+        locks = [aio.Lock(name, fenced=fenced) for name in "ab"]
+        await locks[0].acquire(), await locks[1].acquire()
+        if not keeps_handle:
+            locks.clear()
+        await lose_session(client)
+        gc.collect()
+        assert [await outcome(aio.Variable("x").add()) for _ in range(2)] == [LockLost, second]
+
+
+async def test_default_fence_checks_another_client_of_its_cluster_silently(server, caplog):
+    async with client_of(server) as other, client_of(server) as client:
+        await (lock := aio.Lock("l", client)).acquire()
+        assert await aio.Variable("x", other).add() == 1
+        await lose_session(client)
+        assert await outcome(aio.Variable("x", other).add()) is LockLost
+        assert "write_not_fenced" not in caplog.text
+        assert await outcome(lock.release()) is LockLost
+
+
+async def test_wait_that_began_under_lock_survives_session_loss_after_release(server):
+    async with client_of(server) as client:
+        async with aio.Lock("l"):
+            waiting = asyncio.create_task(aio.Queue("q").get(timeout=60))
+            await let_pass(1)
+        await lose_session(client)
+        await aio.Queue("q").put("item")
+        assert await waiting == "item"
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "multilock", "semaphore", "election"])
@@ -285,6 +279,7 @@ async def test_fenced_option_is_pickled_only_if_set(server, kind):
     async with client_of(server):
         assert b"fenced" not in pickle.dumps(BLOCKS[kind]())
         assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced  # noqa: S301
+        assert not pickle.loads(pickle.dumps(BLOCKS[kind](fenced=False)))._holdings.is_fenced  # noqa: S301
 
 
 @pytest.mark.slow
@@ -313,11 +308,11 @@ async def test_hold_dropped_while_its_session_ends_leaves_no_fence(server, caplo
     """Another thread can release a hold after the client has listed the holds to report as lost."""
     async with client_of(server) as client:
         lock = aio.Lock("l")
-        client.core.call_when_lost("earlier", lambda _: lock._holdings.forget_all())
+        client.core.call_when_lost("earlier", lambda _: lock._holdings.forget(lock._hold))
         await lock.acquire()
         await lose_session(client)
         await aio.Variable("x").add()
-        assert "write_under_lost_lock" not in caplog.text
+        assert "write_not_fenced" not in caplog.text
 
 
 @every_block

@@ -38,11 +38,6 @@ def nested(lock: raftcoord.RLock) -> None:
         pass
 
 
-def enter_acquired(lock: raftcoord.Lock) -> None:
-    with lock.acquire(timeout=5):  # type: ignore[attr-defined]  # annotated as bool
-        pass
-
-
 def calls(client: raftcoord.Client) -> dict[str, Callable[[], object]]:
     """Return the calls to interrupt. Handles are created up front, because that may import modules."""
     lock, rlock = raftcoord.Lock("n", client), raftcoord.RLock("n", client)
@@ -61,7 +56,6 @@ def calls(client: raftcoord.Client) -> dict[str, Callable[[], object]]:
         "a block in a block": lambda: nested(rlock),
         "a block with a timeout": lambda: enter(semaphore.hold(5)),
         "a block of a claim": lambda: enter(queue.claim()),
-        "a block of what acquire returned": lambda: enter_acquired(lock),
         "a function that holds a lock": rwlock.write()(bool),
     }
 
@@ -69,7 +63,7 @@ def calls(client: raftcoord.Client) -> dict[str, Callable[[], object]]:
 KINDS = [
     *("Lock.acquire", "RWLock.acquire_read", "MultiLock.acquire", "Semaphore.acquire"),
     *("Queue.get", "Queue.get of several", "Queue.claim", "Queue.claims", "a block", "a block in a block"),
-    *("a block with a timeout", "a block of a claim", "a block of what acquire returned"),
+    *("a block with a timeout", "a block of a claim"),
     "a function that holds a lock",
 ]
 
@@ -81,10 +75,7 @@ def test_keyboard_interrupt_at_any_point_of_call_leaks_no_grant(
 ) -> None:
     returned: set[int] = set()  # grants returned by uninterrupted calls
     interrupts = 0
-    # These calls acquire shortly before their block is entered.
-    begin = {"a block of a claim": "Claim.__enter__", "a block of what acquire returned": "_is_with"}.get(
-        kind, ""
-    )
+    begin = "Claim.__enter__" if kind == "a block of a claim" else ""  # it acquires before its block
     for where in everywhere(calls(client)[kind], begin):
         if where:
             interrupts += 1
@@ -170,7 +161,7 @@ def test_cleanup_of_interrupted_call_spares_lock_acquired_afterwards() -> None:
         with pytest.raises(KeyboardInterrupt):
             client.run(slow())
         with pytest.raises(raftcoord.CallTimeout):
-            enter(lock.acquire(blocking=False))
+            enter(lock.hold(timeout=0))
         assert lock.acquire()
         assert has_ended.wait(10)
         client.run(asyncio.sleep(0.01))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.client.holdings import Hold
+from raftcoord.client.hold import Hold
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
@@ -248,7 +248,9 @@ async def test_lease_loss_calls_on_lost_and_raises_lock_lost(
         "rwlock": lambda: aio.RWLock("n", client, on_lost=on_lost).write(),
         "claim": lambda: aio.Queue("n", client=client).claim(on_lost=on_lost),
     }
-    other = aio.Lock("other", client, on_lost=lambda: reported.append("other"))
+    other = aio.Lock(
+        "other", client, on_lost=lambda: reported.append("other"), fenced=False
+    )  # never released
     held = blocks[kind]()
 
     async def work(error: type[Exception] | None) -> None:

@@ -16,7 +16,7 @@ from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol import sessions
-from raftcoord.protocol.errors import CallTimeout, ClientClosed, SessionLost
+from raftcoord.protocol.errors import CallTimeout, ClientClosed, LockLost, SessionLost
 from tests.support.autojump_loop import let_pass, until
 from tests.support.fake_replica import (
     Peer,
@@ -103,19 +103,23 @@ async def inside(
         await work()
 
 
+@pytest.mark.parametrize("fenced", [None, False])
 @pytest.mark.parametrize("wait", WAITS)
 @connected(answers=granting)
 async def test_wait_fails_on_session_loss_if_caller_held_lock(
-    peer: Peer, client: aio.Client, wait: Wait
+    peer: Peer, client: aio.Client, wait: Wait, fenced: bool | None
 ) -> None:
     entered = asyncio.Event()
-    task = asyncio.ensure_future(inside(aio.Lock("a", client), entered, lambda: wait(client, None)))
+    task = asyncio.ensure_future(
+        inside(aio.Lock("a", client, fenced=fenced), entered, lambda: wait(client, None))
+    )
     await entered.wait()
     peer.answers = STANDING
     await peer.until(lambda peer: len(peer.of(*ASKS)) == 2)
     peer.answers = granting
     await lose_session(peer, client, session=8)
-    with pytest.raises(SessionLost):
+    is_fenced_write = fenced is None and peer.of(*ASKS)[-1].operation.is_write
+    with pytest.raises(LockLost if is_fenced_write else SessionLost):
         await task
     assert len(peer.of(*ASKS)) == 2
 
@@ -133,7 +137,7 @@ async def test_grant_in_new_session_is_released_if_caller_lost_lock(
         await until(lambda: client.core.dispatcher.connection is None)
         await wait(client, None)
 
-    task = asyncio.ensure_future(inside(aio.Lock("a", client), asyncio.Event(), cut_off))
+    task = asyncio.ensure_future(inside(aio.Lock("a", client, fenced=False), asyncio.Event(), cut_off))
     await until(lambda: client.state is ClientState.LOST)
     peer.hello = lambda number, options: welcome(session=8)
     with pytest.raises(SessionLost):

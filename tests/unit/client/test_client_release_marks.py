@@ -58,7 +58,6 @@ RELEASES: dict[str, Callable[[raftcoord.Client], Callable[[], object]]] = {
     "with claim": lambda client: entered(raftcoord.Queue("n", client=client).claim()),
     "with lock": lambda client: entered(raftcoord.Lock("n", client)),
     "with lock.hold()": lambda client: entered(raftcoord.Lock("n", client).hold()),
-    "with lock.acquire()": lambda client: entered(raftcoord.Lock("n", client).acquire()),
 }
 
 

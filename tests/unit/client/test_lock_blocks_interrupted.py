@@ -44,7 +44,6 @@ LOCKS: dict[str, Callable[[raftcoord.Client], Any]] = {
 BLOCKS = [
     *((kind, None) for kind in LOCKS if kind != "RWLock"),
     *((kind, "hold") for kind in ("Lock", "RLock", "MultiLock", "Semaphore", "Election")),
-    *((kind, "acquire") for kind in ("RLock", "Semaphore")),
     ("RWLock", "read"),
     ("RWLock", "write"),
 ]
@@ -83,7 +82,6 @@ def check_every_point(
     """Run three blocks in a row: the first skips its exit, the second is interrupted, the third is not."""
     lock = LOCKS[kind](client)
     block = getattr(lock, method) if method else lambda: lock
-    begin = "_is_with" if method == "acquire" else ""  # `acquire` returns shortly before its block starts
 
     def holds_only(grants: set[int]) -> bool:
         return kept(peer) == grants
@@ -94,7 +92,7 @@ def check_every_point(
         with block() if is_nested else contextlib.nullcontext():
             outer = kept(peer)
             with after_skipped_exit(block):
-                where = interrupted_in_this_thread(place, lambda: enter(block()), begin)
+                where = interrupted_in_this_thread(place, lambda: enter(block()))
             enter(block())  # raises NotHolder if the cleanup has released this block's grant
             until(functools.partial(holds_only, outer), client, f"wrong grants after {where}")
         assert not kept(peer), where

@@ -432,16 +432,13 @@ async def test_timeout_names_the_holder_in_a_note(scene: Scene, kind: str, block
         assert notes(error) == notes(pickle.loads(pickle.dumps(error))) == expected  # noqa: S301
 
 
-async def test_failed_acquire_looks_up_the_holder_only_if_it_is_entered(scene: Scene) -> None:
+async def test_failed_acquire_looks_up_the_holder_only_for_a_block(scene: Scene) -> None:
     async with scene.running():
         await scene.hang(aio.Election("leader", client=scene.exporter))
-        acquired = await aio.Election("leader", client=scene.web).acquire(timeout=1)
-        assert (bool(acquired), scene.finds) == (False, [])
-        error = await timeout_of(acquired)
-        assert str(error) == "election 'leader' was not acquired in time"
-        assert "'exporter'" in notes(error)[0]
-        await scene.web.close()
-        assert notes(await timeout_of(acquired)) == []
+        election = aio.Election("leader", client=scene.web)
+        assert (await election.acquire(timeout=1), scene.finds) == (False, [])
+        assert notes(await timeout_of(election.hold(timeout=0))) == []
+        assert "'exporter'" in notes(await timeout_of(election.hold(timeout=1)))[0]
 
 
 async def test_timeouts_share_a_lookup_and_state_its_age(scene: Scene) -> None:

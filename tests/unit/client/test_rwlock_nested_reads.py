@@ -220,7 +220,7 @@ async def test_loss_reaches_every_block_and_a_lost_grant_is_not_lent(server):
 async def test_fenced_nested_block_flushes_its_writes_and_lifts_its_fence(server):
     async with client_of(server) as client:
         variable = aio.Variable("x")
-        async with aio.RWLock("t").read(), client.pipeline() as pipeline:
+        async with aio.RWLock("t", fenced=False).read(), client.pipeline() as pipeline:
             writer = await start_writer()
             async with aio.RWLock("t", fenced=True).read():
                 (fence,) = fencing.for_write()
@@ -232,7 +232,7 @@ async def test_fenced_nested_block_flushes_its_writes_and_lifts_its_fence(server
 async def test_shared_grant_outlasts_the_flush_of_a_cancelled_exit(server):
     async with client_of(server):
         flushed = asyncio.Event()
-        async with aio.RWLock("t").read() as table:
+        async with aio.RWLock("t", fenced=False).read() as table:
             writer = await start_writer()
             inner = await entered(aio.RWLock("t", fenced=True).read())
             fencing.for_buffered_write(table.client.core, flushed.wait)
@@ -274,7 +274,7 @@ async def test_nested_read_shares_the_grant_if_no_leader_responds(client):
 
 @threaded(answers=CONTENDED)
 def test_fence_of_a_threads_nested_block_reaches_copies_of_its_context(client):
-    with raftcoord.RWLock("t", client).read(), raftcoord.RWLock("t", client, fenced=True).read():
+    with raftcoord.RWLock("t", client, fenced=False).read(), raftcoord.RWLock("t", client).read():
         assert len(contextvars.copy_context().run(client.run, asyncio.to_thread(fencing.for_write))) == 1
 
 

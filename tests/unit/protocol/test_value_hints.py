@@ -17,7 +17,6 @@ from typing import Any
 import numpy
 import pytest
 
-from raftcoord.client.lease_handle import Acquired
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 
 NOON = datetime.datetime(2024, 7, 1, 12)
@@ -34,9 +33,6 @@ def advised(value: Any) -> Any:
     if "datetime.UTC" in expression:
         names["datetime"] = datetime
     return unpack_value(pack_value(eval(expression, names)))  # as a user would
-
-
-NO_HANDLE: Any = None
 
 
 class Zone(datetime.tzinfo):
@@ -84,7 +80,6 @@ def meters(number: float) -> Meters:
         (fractions.Fraction(1, 3), "1/3"),
         (pathlib.PurePosixPath("a/b"), "a/b"),
         (ipaddress.ip_address("127.0.0.1"), "127.0.0.1"),
-        (Acquired.by(NO_HANDLE, True), True),
         (NOON.replace(tzinfo=Zone()), NOON.replace(tzinfo=datetime.UTC)),
     ],
 )
