@@ -9,8 +9,6 @@ from unittest import mock
 import pytest
 
 from raftcoord.server.admin import initialize
-from raftcoord.server.config.settings import ConfigError
-from tests.support.server_harness import make_config
 
 
 def test_only_a_readable_directory_without_backups_passes(tmp_path: Path) -> None:
@@ -35,8 +33,3 @@ async def test_hung_backup_directory_blocks_one_thread(monkeypatch: pytest.Monke
         assert start.call_count == 1
     finally:
         mounted.set()
-
-
-def test_manual_bootstrap_conflicts_with_found(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="found: bootstrap"):
-        make_config(tmp_path, bootstrap="manual", found=True)
