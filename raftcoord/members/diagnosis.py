@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from raftcoord.members.membership import HEAL_VOTERS_MIN, Contact, Membership, has_same_location
+from raftcoord.members.membership import HEAL_VOTERS_MIN, Contact, Member, Membership, has_same_location
 from raftcoord.members.membership_log import salvage_membership
 from raftcoord.runtime import Disk
 from raftcoord.storage.boot_history import read_peers_met
@@ -24,12 +24,14 @@ from raftcoord.storage.vote_floor import VoteFloor
 
 def diagnose_rollback(disk: Disk, path: str, membership: Membership, own_id: str, own: Contact) -> Diagnosis:
     """Diagnose a rolled-back directory that may heal. `membership` is the latest in its intact log."""
+    old = membership.find(own_id)
+    is_here = old is not None and has_same_location(old, own)
     with suppress(OSError, FatalError):
         if VoteFloor(disk, path).durable_mark is not None:  # a repaired log may lack the other members
             membership = salvage_membership(disk, path) or membership
-    old = membership.find(own_id)
+            is_here = _may_be_here(membership.find(own_id), own)
     conditions = Condition.ROLLED_BACK | Condition.HEAL_ENABLED | _count(membership.voters)
-    conditions |= Condition.SAME_LOCATION.when(old is not None and has_same_location(old, own))
+    conditions |= Condition.SAME_LOCATION.when(is_here)
     join = _join_addresses(membership, (), own)
     return Diagnosis(conditions=conditions, name=own.name, path=path, address=own.peer_address, join=join)
 
@@ -88,10 +90,13 @@ def _membership_conditions(
     # r1 bootstraps alone, adds r2 and r3, and loses the entries that added them. If it went by its log, it
     # would elect itself and grant the locks that r2 and r3 have granted.
     is_alone = met is not None and known == {owner.id} and not owner.has_met_peers
-    # If the damage hides the recorded location, the leader still checks it before it admits the replica.
-    old = membership.find(owner.id)
-    is_here = old is None or not old.folder or has_same_location(old, own)
+    is_here = _may_be_here(membership.find(owner.id), own)
     return conditions | Condition.ALWAYS_ALONE.when(is_alone) | Condition.SAME_LOCATION.when(is_here)
+
+
+def _may_be_here(salvaged: Member | None, own: Contact) -> bool:
+    # If corruption hides the recorded location, the leader still checks it before it admits the replica.
+    return salvaged is None or not salvaged.folder or has_same_location(salvaged, own)
 
 
 def _count(voters: Collection[str]) -> Condition:

@@ -19,8 +19,15 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 from tests.disk_faults.disk_sweep import old_releases
 from tests.disk_faults.disk_sweep.cluster import State, running
 from tests.disk_faults.disk_sweep.directory import Files, identity_of, promises_by_batch
-from tests.disk_faults.disk_sweep.faults import NO_FAULT, Fault, corrupt_log, corrupt_snapshot, lost_tail
-from tests.disk_faults.disk_sweep.judge import Judge
+from tests.disk_faults.disk_sweep.faults import (
+    NO_FAULT,
+    Fault,
+    corrupt_location,
+    corrupt_log,
+    corrupt_snapshot,
+    lost_tail,
+)
+from tests.disk_faults.disk_sweep.judge import Judge, Outcome
 from tests.disk_faults.disk_sweep.states import STATES
 from tests.disk_faults.disk_sweep.trials import GROUPS, run_group
 
@@ -65,6 +72,17 @@ def test_second_disk_fault_during_recovery_is_survived_at_every_step(group: str,
     verdicts = dict(run_group(group, only=fault))
     assert verdicts
     assert not {trial: verdict for trial, verdict in verdicts.items() if verdict.outcome.is_failure}
+
+
+def test_replica_rejoins_after_a_rollback_although_a_repair_hides_its_location() -> None:
+    state = STATES["young"]()
+    with running(state.with_fault(corrupt_location(state.files)), seed=4) as cluster:
+        cluster.start(state.victim)
+        cluster.idle()
+        repaired = cluster.save()
+    assert "promise" in repaired.files
+    verdict = Judge().verdict(repaired, Fault("starts", "missing", "", {"starts": None}))
+    assert verdict.outcome is Outcome.REJOINED, verdict
 
 
 @pytest.mark.parametrize("term", [2, 3])

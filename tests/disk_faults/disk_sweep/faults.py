@@ -23,6 +23,8 @@ BIT_FLIPPED: Final = "bit flipped"
 UNREADABLE: Final = "unreadable"
 _SMALL_FILES: Final = ("synced", "starts", "identity", "promise")
 
+_LOCATION: Final = b"folder"  # a key of membership entries
+
 
 class Fault(NamedTuple):
     """One fault.
@@ -80,11 +82,17 @@ def flipped(data: bytes, at: int, bit: int = 0) -> bytes:
 
 
 def corrupt_log(files: Files) -> Fault:
-    """Flip a bit in the first batch of the last segment, which leaves the end of the log intact."""
+    """Flip a bit early in the last segment, sparing the end of the log and the location record."""
     name = used_segments(files)[-1]
-    return Fault(
-        "last segment", BIT_FLIPPED, "in the first batch", {name: flipped(files[name], PAGE_BYTES + 60)}
-    )
+    start = next(each.start for each in batches(files) if each.file == name and _LOCATION not in each.body)
+    return Fault("last segment", BIT_FLIPPED, "in an early batch", {name: flipped(files[name], start + 60)})
+
+
+def corrupt_location(files: Files) -> Fault:
+    """Flip a bit in the only batch that records where the data directories are."""
+    (batch,) = (each for each in batches(files) if _LOCATION in each.body)
+    changes = {batch.file: flipped(files[batch.file], batch.start + 60)}
+    return Fault("last segment", BIT_FLIPPED, "in the location record", changes)
 
 
 def corrupt_snapshot(files: Files) -> Fault:
