@@ -53,10 +53,13 @@ def test_cli_raw_option_skips_json_conversion(cli: Run, client: Client) -> None:
     assert cli("variable", "get", "--raw", "text").out == "\x00bytes"
 
 
-def test_cli_variable_set_warns_if_a_number_loses_its_spelling(cli: Run) -> None:
-    stored = cli("variable", "set", "version", "3.10")
-    assert (stored.code, stored.out) == (0, "")
-    assert "read as 3.1. If you mean text, pass --raw" in stored.err
+def test_cli_variable_set_keeps_a_commit_hash_and_refuses_a_version(cli: Run) -> None:
+    assert cli("variable", "set", "commit", "77950e8") == (0, "", "")
+    assert cli("variable", "get", "commit").out == '"77950e8"\n'
+    refused = cli("variable", "set", "version", "3.10")
+    assert (refused.code, refused.out) == (2, "")
+    assert "would become 3.1: pass --raw for text, or --json for a number" in refused.err
+    assert cli("variable", "set", "--json", "version", "3.10") == (0, "", "")
     assert cli("variable", "add", "version", "0.00") == (0, "3.1\n", "")
     assert cli("variable", "set", "--raw", "version", "3.10") == (0, "", "")
 
