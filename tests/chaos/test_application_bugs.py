@@ -41,20 +41,26 @@ def get_and_set_with_a_lock() -> None:
         get_and_set()
 
 
+def get_and_set_with_an_unfenced_lock() -> None:
+    with Lock("counting", fenced=False):
+        get_and_set()
+
+
 def update() -> None:
     Variable("n").update(lambda n: n + 1, default=0)
 
 
-# A lock holder that pauses sets the variable too late, which is another reason to use `update`.
+# Without a fence, a lock holder that pauses sets the variable too late.
 @finds
-@pytest.mark.parametrize("change", [get_and_set, get_and_set_with_a_lock])
+@pytest.mark.parametrize("change", [get_and_set, get_and_set_with_an_unfenced_lock])
 def test_chaos_finds_lost_increment_with_get_then_set(raftcoord_chaos: Any, change: Any) -> None:
     raftcoord_chaos.run(*[lambda: count(change)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
 
-def test_variable_update_loses_no_increment_under_faults(raftcoord_chaos: Any) -> None:
-    raftcoord_chaos.run(*[lambda: count(update)] * 3)
+@pytest.mark.parametrize("change", [update, get_and_set_with_a_lock])
+def test_update_or_lock_loses_no_increment_under_faults(raftcoord_chaos: Any, change: Any) -> None:
+    raftcoord_chaos.run(*[lambda: count(change)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
 

@@ -7,7 +7,7 @@ import distributed
 import pytest
 
 import raftcoord
-from raftcoord import Admin, LockLost, SessionLost
+from raftcoord import Admin, LockLost
 from raftcoord.dask import Lock, MultiLock, Queue, Semaphore, queue
 from tests.dask.dask_world import lose_session, start_dask
 from tests.support.waiting import eventually
@@ -59,7 +59,7 @@ def test_only_a_hold_of_the_running_task_ends_its_wait(one_thread, end_waiters_s
 
     assert one_thread.submit(lambda: bool(dask_or_plain(kind, f"{name}-earlier").acquire())).result()
     assert outcome() == "item"
-    assert isinstance(outcome(leak=f"{name}-own"), SessionLost)
+    assert isinstance(outcome(leak=f"{name}-own"), LockLost)
     assert Queue(name).get(timeout=60) == "item"
 
 
@@ -85,7 +85,7 @@ class Writer:
     def take(self, name):
         try:
             return Queue(name).get()
-        except SessionLost:
+        except LockLost:
             return "lost"
 
 

@@ -92,7 +92,6 @@ def test_asyncio_lock_hold_acquires_with_timeout_and_releases_on_exit(
 
     async def scenario(client: aio.Client) -> None:
         lock = aio.Lock("held", client)
-        acquire: Any = lock.acquire  # annotated as returning bool
 
         @lock.hold(timeout=60)
         async def work(n: int) -> int:
@@ -100,17 +99,12 @@ def test_asyncio_lock_hold_acquires_with_timeout_and_releases_on_exit(
             return n
 
         assert list(await asyncio.gather(work(1), work(2))) == [1, 2]
-        async with await acquire(timeout=1):
+        async with lock.hold(timeout=1):
             assert not rival.acquire(timeout=0)
-        with pytest.raises(TypeError, match="async with"), await acquire(timeout=1):
-            pytest.fail("the block must not run")
-        async with aio.Lock("held", client).hold(timeout="60s"):  # waits for the background release
-            pass
         assert rival.acquire(timeout="60s")
-        for late in (lock.hold(timeout="50ms"), await acquire(timeout="50ms")):
-            with pytest.raises(raftcoord.CallTimeout):
-                async with late:
-                    pytest.fail("the block must not run")
+        with pytest.raises(raftcoord.CallTimeout):
+            async with lock.hold(timeout="50ms"):
+                pytest.fail("the block must not run")
         rival.release()
 
     play(cluster, aio, scenario)
@@ -128,8 +122,7 @@ def test_rwlock_read_and_write_work_as_decorators(client: raftcoord.Client) -> N
         return table.status()
 
     assert (reading(), writing()) == ((0, 1, 0), (1, 0, 0))
-    acquire_read: Any = table.acquire_read
-    with acquire_read(timeout=1):
+    with table.read(timeout=1):
         assert table.status().readers == 1
     assert not table.locked()
 
