@@ -259,7 +259,7 @@ def test_dask_pub_sets_only_the_limits_that_it_names(client: Client, name: str, 
     client.submit(publish_numbers, Pub(name, **{limit: 100}), 1).result()
     publish_numbers(plain, 10)  # it shares an outbox with `small`, whose limit would drop messages
     assert Sub(name, from_offset="start").get(timeout=0) == 7
-    assert small.__reduce__()[1][:2] == (Pub, {"name": name})  # older workers lack the arguments
+    assert plain.__reduce__()[1][:2] == (Pub, {"name": name})
     with pytest.raises(ValueError, match=limit):
         Pub(name, **{limit: 0})
 

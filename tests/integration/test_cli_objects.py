@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import pytest
 
-from raftcoord import UNSET, Barrier, Client, Lock, Queue, Variable
+from raftcoord import UNSET, Barrier, Client, Lock, LockLost, Queue, Variable
 from raftcoord.cli import app, options
 from raftcoord.cli.app import run
 from raftcoord.local.local_cluster import LocalCluster
@@ -459,6 +459,8 @@ def test_cli_end_session_releases_locks_of_session(
         assert run(["--address", cluster.address, "end-session", str(forgetful.session_id)]) == 0
         with Lock("forgotten", client=client).hold(timeout=60):
             assert lost.wait(60)
+        with pytest.raises(LockLost):
+            lock.release()
         assert Variable("goes on", client=forgetful).add() == 1
 
 

@@ -54,6 +54,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     ),
     "raftcoord end-session SESSION": "it needs a client that holds a lock; the CLI tests cover it",
     "raftcoord ls": "its output depends on the earlier pages; the CLI tests cover it",
+    "raftcoord auth ": "it needs a cluster that 0.1.0 created; `test_first_release.py` runs it",
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
     **dict.fromkeys(
