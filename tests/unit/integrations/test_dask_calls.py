@@ -91,7 +91,11 @@ def test_dask_wait_without_timeout_raises_when_cluster_is_unreachable(kind: str,
     for attempt in (call, lambda: call(timeout=0), lambda: asyncio.run(awaited())):
         with pytest.raises(NotConnected):  # a caller that ignores the result would continue without the lock
             attempt()
-    assert call(timeout="10ms") is False
+    if kind == "Event":  # it may be set
+        with pytest.raises(TimeoutError):
+            call(timeout="10ms")
+    else:
+        assert call(timeout="10ms") is False
 
 
 @connected()
