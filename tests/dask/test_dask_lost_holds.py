@@ -7,7 +7,7 @@ import distributed
 import pytest
 
 import raftcoord
-from raftcoord import Admin, LockLost
+from raftcoord import Admin, LockLost, SessionLost
 from raftcoord.dask import Lock, MultiLock, Queue, Semaphore, queue
 from tests.dask.dask_world import lose_session, start_dask
 from tests.support.waiting import eventually
