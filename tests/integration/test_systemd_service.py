@@ -119,6 +119,7 @@ systemctl daemon-reload
 systemctl start raftcoord
 export RAFTCOORD_ADDRESS=127.0.0.1:7400
 check "first certificate" presents first
+check "init" raftcoord init
 check "write" raftcoord variable set data kept
 check "data directory" test -s /home/store/data/identity
 check "scheduled backup" eval 'raftcoord backup inspect /srv/backups/*.backup'
