@@ -35,6 +35,8 @@ MOVED: Final = {
     "testing/queue_model.py": "simulator/checks/queue_model.py",
     "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
 }
+# Defaults that the release's tests keep, as users do with a setting: the current and the released source text.
+UPGRADE_STEPS: Final = {"server/config/settings.py": ('] = "manual"', '] = "auto"')}  # `bootstrap`
 
 
 def golden_lines(text: str) -> Counter[tuple[int, str]]:
@@ -103,6 +105,14 @@ def with_moved_modules(tree: Path) -> Path:
     return package
 
 
+def apply_upgrade_steps(package: Path) -> None:
+    """Do for the release's tests what the changelog tells users to do, where many would only time out."""
+    for name, (current, released) in UPGRADE_STEPS.items():
+        source = (package / name).read_text("utf-8")
+        assert source.count(current) == 1, name
+        (package / name).write_text(source.replace(current, released), "utf-8")
+
+
 def define_deleted_names(tree: Path, package: Path) -> None:
     """Define in `package` each deleted name that the tests in `tree` import from it.
 
@@ -149,6 +159,7 @@ def main() -> int:
         print(f"Running the tests of {release} on the current package:", flush=True)
         sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
         package = with_moved_modules(tree)
+        apply_upgrade_steps(package)
         define_deleted_names(tree, package)
         return compare(tree, package, [*sample, *arguments.tests], options, accepted)
 

@@ -57,7 +57,7 @@ def test_token_permissions_and_revocation_are_enforced_over_tls(
             admin.grant("worker", write=["config/x"])
             Variable("config/x", worker).set(1)
             new = admin.rotate_token("worker", keep_old="1h")
-            lock = Lock("jobs/lock", worker)
+            lock = Lock("jobs/lock", worker, fenced=False)
             lock.acquire()
             with Client(cluster.address, token=admin.add_token("viewer", read=["jobs/lock"])) as viewer:
                 seen = Lock("jobs/lock", viewer)
@@ -97,7 +97,7 @@ def test_admin_token_runs_operator_commands_without_object_permissions(
     with LocalCluster(1) as cluster, pytest.MonkeyPatch.context() as environment:
         admin = Admin(cluster.address, secret=cluster.secret)
         with Client(cluster.address, token=admin.add_token("worker", write=["jobs/"])) as worker:
-            lock = Lock("jobs/lock", worker)
+            lock = Lock("jobs/lock", worker, fenced=False)
             lock.acquire()
             environment.setenv("RAFTCOORD_TOKEN", admin.add_token("ops", admin=True))
             for command in (["end-session", str(worker.session_id)], ["verify"], ["member", "list"]):

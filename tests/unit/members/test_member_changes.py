@@ -129,7 +129,7 @@ async def test_removed_member_stops_and_refuses_to_restart(running: Cluster) -> 
     await until(lambda: leader.user.failures)
     assert "removed from its cluster" in str(leader.user.failures[0])
     await leader.engine.stop()
-    with pytest.raises(FatalError, match="start it with an empty data directory and --join"):
+    with pytest.raises(FatalError, match="start it with an empty data directory, and run"):
         await leader.start()
     await running.write(b"2")
     away = (await running.followers())[0]
