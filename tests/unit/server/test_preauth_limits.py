@@ -393,7 +393,7 @@ async def test_certificate_reload_keeps_existing_connections(tmp_path: Path) -> 
 
 def test_certificate_load_error_names_file(tmp_path: Path) -> None:
     with pytest.raises(TlsError, match="no-such-file"):
-        Certificate(TlsFiles(str(tmp_path / "no-such-file"), "key"), MonotonicClock()).load()
+        Certificate(TlsFiles(str(tmp_path / "no-such-file.pem"), "key"), MonotonicClock()).load()
     assert issubclass(ssl.SSLError, OSError)
 
 

@@ -125,7 +125,11 @@ async def test_bootstrap_waits_only_briefly_for_disconnected_initial_member() ->
     }
     woken = asyncio.Event()
     beginning = Bootstrapper(
-        **parts, machine=Machine(KINDS), batcher=mock.Mock(), operation=BeginCluster(7, 0), wake=woken.set
+        **parts,
+        machine=Machine(KINDS),
+        batcher=mock.Mock(),
+        operation=lambda: BeginCluster(7, 0),
+        wake=woken.set,
     )
     assert beginning.operations() is None
     began = LoopClock().now()
