@@ -35,7 +35,7 @@ MOVED: Final = {
     "testing/queue_model.py": "simulator/checks/queue_model.py",
     "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
 }
-# Defaults that the release's tests keep, as users do with a setting: the current and the released source text.
+# Defaults that the release's tests keep, as users do with a setting: the current and released source text.
 UPGRADE_STEPS: Final = {"server/config/settings.py": ('] = "manual"', '] = "auto"')}  # `bootstrap`
 
 

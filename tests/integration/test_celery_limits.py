@@ -157,7 +157,7 @@ def test_large_celery_result_is_chunked_until_replaced_or_forgotten(cluster, ser
             shop.backend.mark_as_done("1", TEXT + "!")
             shop.backend.mark_as_done("1", TEXT + "?")
             assert shop.AsyncResult("1").get(WAIT_S) == TEXT + "!"
-            assert "raftcoord 0.4.0" in str(as_read_by_0_3(shop, "1")["result"])
+            assert "exceeds 1 MiB" in str(as_read_by_0_3(shop, "1")["result"])
             shop.AsyncResult("1").forget()
             assert names_in(shop, "") == []
 

@@ -137,12 +137,12 @@ def test_oversized_celery_control_command_is_sent_in_chunks(app, serializer):
     assert eventually(lambda: not names_in(app, "chunks/"))
 
 
-def test_celery_control_command_with_missing_chunks_logs_upgrade_hint(app, caplog):
+def test_celery_control_command_with_missing_chunks_logs_the_cause(app, caplog):
     with node_of(app, {}) as connection:
         app.control.broadcast("note", {"text": os.urandom(2**20 + 1).hex()})
         Variable(names_in(app, "chunks/")[0], client=app.backend.client).delete()
         connection.drain_events(timeout=WAIT_S)
-    assert "requires raftcoord 0.4.0" in caplog.text
+    assert "chunks are missing" in caplog.text
 
 
 def test_celery_mingle_continues_if_revoked_ids_exceed_size_limit(app, caplog):

@@ -255,7 +255,7 @@ def test_client_of_previous_release_learns_that_it_needs_a_certificate(cluster, 
         capture_output=True,
         text=True,
     )
-    assert f"AuthenticationFailed: {cluster.address}: {CERTIFICATE_NEEDED}" in done.stderr
+    assert f"CertificateError: {cluster.address}: {CERTIFICATE_NEEDED}" in done.stderr
 
 
 def test_live_run_uses_the_certificate_variables(cluster, company, monkeypatch):

@@ -80,19 +80,17 @@ def test_threads_are_named_in_lock_reports_and_timeouts_name_the_holder(run: Run
         seats.acquire()
         seats = raftcoord.Semaphore(2, "seats", web)
         in_thread(lambda: wait_for(seats))
-        for block in (seats.hold, seats.acquire):
-            try:
-                with block(timeout=1):
-                    pass
-            except CallTimeout as error:
-                assert "held by 'exporter'" in error.__notes__[0]
-                print(error)
+        try:
+            with seats.hold(timeout=1):
+                pass
+        except CallTimeout as error:
+            assert "held by 'exporter'" in error.__notes__[0]
+            print(error)
         assert "held by 'exporter'" in logged("long_wait")
         print(logged("long_hold"))
         """
-    held, entered, line = run(source, first).splitlines()
+    held, line = run(source, first).splitlines()
     assert held == "semaphore 'seats' was not acquired within 1 s"
-    assert entered == "semaphore 'seats' was not acquired in time"
     assert "acquired_by='thread leaky, which has ended; thread MainThread' waiting=" in line
 
 

@@ -206,7 +206,7 @@ def greet(peer: Peer, name: str, *, leads: bool) -> None:
     hello = peer.hello
 
     def named(number: int, options: dict[str, Any]) -> list[Any] | None:
-        if options and not leads:
+        if "session" in options and not leads:
             return refusal(Code.NOT_LEADER)
         answer = hello(number, options)
         if answer is not None and isinstance(answer[3], dict):
@@ -278,7 +278,7 @@ async def test_follower_long_polls_create_no_tasks_and_end_on_client_close() -> 
 
 async def test_follower_subscription_raises_permanent_handshake_rejection() -> None:
     def hello(number: int, options: dict[str, Any]) -> list[Any]:
-        return welcome() if options else refusal(Code.UNSUPPORTED_VERSION, "speaks version 9")
+        return welcome() if "session" in options else refusal(Code.UNSUPPORTED_VERSION, "speaks version 9")
 
     async with reading_from(Peer(hello=hello)) as client:
         with pytest.raises(UnsupportedVersion, match="speaks version 9"):

@@ -47,9 +47,9 @@ class Replicas:
     def answer(self, peer: Peer, options: dict[str, Any]) -> list[Any]:
         if options.get("cluster") not in (None, "", self.cluster):
             return refusal(Code.OTHER_CLUSTER, "this replica belongs to another cluster than before")
-        if options and peer is not self.leader:
+        if "session" in options and peer is not self.leader:
             return refusal(Code.NOT_LEADER, self.leader and self.leader.address)
-        if options and options["session"] not in (0, self.session):
+        if options.get("session", 0) not in (0, self.session):
             return refusal(Code.SESSION_LOST)
         addresses = [each.address for each in self.peers]
         return welcome(self.session, options.get("ttl_ms", 0), replicas=addresses, cluster=self.cluster)
