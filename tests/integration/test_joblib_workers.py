@@ -83,6 +83,28 @@ def test_workers_that_are_older_than_every_client_follow_it(output, cluster):
     assert output(source, RAFTCOORD_ADDRESS=cluster.address) == ["None@1", "a@2", "None@1"]
 
 
+def test_workers_use_the_namespace_of_the_environment_after_a_block(output, cluster):
+    source = """
+        from raftcoord import Client
+        with Client():
+            run(where)
+        run(where)
+    """
+    assert output(source, RAFTCOORD_ADDRESS=cluster.address, RAFTCOORD_NAMESPACE="a") == ["a@1", "a@1"]
+
+
+def test_workers_follow_a_parent_that_has_set_its_own_tempdir(output):
+    source = """
+        import tempfile
+        from raftcoord import Client
+        tempfile.tempdir = tempfile.mkdtemp()
+        for namespace in "a", "b":
+            with Client(ONE, namespace=namespace):
+                run(where)
+    """
+    assert output(source) == ["a@1", "b@1"]
+
+
 def test_workers_raise_while_several_clients_could_be_meant(output):
     source = """
         from raftcoord import Client, Variable
