@@ -95,6 +95,22 @@ def test_init_with_wrong_secret_names_cause_and_file(raftcoord, start, addresses
     assert eventually(blames_secret)
 
 
+def test_init_and_status_with_a_token_name_the_command_that_works(
+    raftcoord, start, addresses, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("RAFTCOORD_TOKEN", raftcoord("token", "generate", "app").out.strip())
+    address = "--address", ",".join(addresses.values())
+    for name in NAMES:
+        start(name)
+    code, _, error = raftcoord("init", *address)
+    assert code == 1
+    assert re.search("replicas without data have no tokens. Run `raftcoord .*init --config FILE`", error)
+    verdict, _, advice = raftcoord("status", *address).out.partition("\n")
+    assert re.match("UNAVAILABLE: The replicas are waiting for `.* init.*`, because no replica has", verdict)
+    assert "`--config FILE`" in advice
+    assert raftcoord("init", "--config", tmp_path / "r1/config").out == "created the cluster\n"
+
+
 def errors_of_clients(raftcoord, addresses, config):
     """Return what a client says without a token and with one, and what an operator's command says."""
     address, token = ",".join(addresses.values()), raftcoord("token", "generate", "app").out.strip()
