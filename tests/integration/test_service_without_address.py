@@ -74,8 +74,8 @@ def run(tmp_path):
 def test_service_fails_and_names_the_remedy(run, command, variables, named_cause):
     done = run(command, variables)
     assert (done.returncode > 0, done.stdout) == (True, "")
-    assert named_cause in done.stderr.rpartition("runs under")[2]
-    assert "set RAFTCOORD_ADDRESS=host:port" in done.stderr
+    assert named_cause in done.stderr.rpartition("no cluster address is set. Under")[2]
+    assert "own locks and data. Set RAFTCOORD_ADDRESS to the replicas' addresses. For" in done.stderr
 
 
 @pytest.mark.parametrize(

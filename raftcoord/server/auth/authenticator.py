@@ -68,7 +68,8 @@ class Authenticator:
             refuse(
                 connection,
                 Code.UNAUTHENTICATED,
-                f"this replica has no `secret` of at least {SECRET_BYTES_MIN} bytes",
+                f"this replica has no `secret` of at least {SECRET_BYTES_MIN} bytes. Move a shorter one to "
+                "`secret_old`, and generate a new one with `openssl rand -hex 32`",
             )
             return None
         return name

@@ -49,6 +49,14 @@ async def test_client_authenticates_with_secret_and_reports_bad_credentials(tmp_
             await client.close()
 
 
+async def test_replica_with_a_short_secret_says_how_to_replace_it(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret="short") as server:
+        client = client_of(server.config.listen, "short")
+        with pytest.raises(AuthenticationFailed, match=r"to `secret_old`, and generate a new one .* 32`"):
+            await client.connect()
+        await client.close()
+
+
 async def test_audit_log_records_failed_token_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
