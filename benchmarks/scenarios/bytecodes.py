@@ -63,6 +63,28 @@ async def _lock(client: aio.Client) -> Call:
     return acquire_and_release
 
 
+async def _locked_increment(client: aio.Client) -> Call:
+    lock, total = aio.Lock("lock", client=client), aio.Variable[int]("total", client=client)
+    await total.set(0)
+
+    async def increment() -> None:
+        async with lock:
+            await total.set(await total.get() + 1)
+
+    return increment
+
+
+async def _grouped_job(client: aio.Client) -> Call:
+    queue, result = aio.Queue("queue", client=client, group_limit=1), aio.Variable("result", client=client)
+    await queue.put_many([VALUE] * (1 + LONE_CALLS), group="group")
+
+    async def run_job() -> None:
+        async with queue.claim() as claim:
+            await result.set(claim.value)
+
+    return run_job
+
+
 async def _claim(client: aio.Client) -> Call:
     queue = aio.Queue("queue", client=client)
     await queue.put_many([VALUE] * (1 + LONE_CALLS))
@@ -127,6 +149,8 @@ LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
     "get": (_get, 1),
     "lock": (_lock, 1),
     "claim": (_claim, 1),
+    "locked-increment": (_locked_increment, 1),
+    "grouped-job": (_grouped_job, 1),
     "batched-set": (_set, BATCH_CLIENTS),
     "batched-get": (_get, BATCH_CLIENTS),
     "subscribe": (_subscribe, 1),

@@ -201,7 +201,7 @@ async def test_invalid_token_setting_fails_fast_without_reachable_replica(
 ) -> None:
     """The error is raised even if no replica is reachable."""
     monkeypatch.setenv(variable, "/nonexistent")
-    text = variable if variable == "RAFTCOORD_TOKEN" else "/nonexistent"
+    text = variable if variable == "RAFTCOORD_TOKEN" else "No such file"
     started_at = asyncio.get_running_loop().time()
     client = client_of(free_address())
     with pytest.raises(AuthenticationFailed, match=text):
