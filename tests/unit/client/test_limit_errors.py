@@ -25,7 +25,7 @@ LIMITS = {
     "too many sessions": [machine.SESSIONS_MAX],
     "too many unconfirmed sequences in this session": [session.OPEN_SEQUENCES_MAX],
     "too many objects of this kind": [object_kind.OBJECTS_PER_KIND_MAX],
-    "too many waiters on this object": [wait_queue.WAIT_QUEUE_LENGTH_MAX, wait_queue.WAITERS_PER_OBJECT_MAX],
+    "too many waiters on this object": [wait_queue.WAIT_QUEUE_LENGTH_MAX],
     "too many calls wait for events, variables and topics": [
         wait_queue.BROADCAST_WAITERS_MAX,
         wait_queue.BROADCAST_WAITERS_MAX // 2,

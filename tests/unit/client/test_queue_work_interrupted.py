@@ -1,6 +1,7 @@
 """Ctrl-C at any point of a blocking `work` is raised, leaves nothing claimed, and counts no delivery."""
 
 import asyncio
+import gc
 import re
 import threading
 
@@ -75,9 +76,11 @@ def test_interrupt_while_the_loop_thread_starts_is_not_hidden(monkeypatch):
 
     created = []
     monkeypatch.setattr(loop_thread.green, "native_thread", SlowToStart)
+    gc.disable()  # a collection runs finalizers, which renumber the points, so that one can be skipped
     try:
         points = list(everywhere(loop_thread.LoopThread, "Event.wait"))
     finally:
+        gc.enable()
         for thread in created:
             loop_thread.forking.unwatch(thread)
             thread.loop.close()

@@ -19,11 +19,11 @@ async def test_shared_timer_runs_callbacks_in_deadline_order_unless_cancelled():
 
 
 @connected()
-async def test_idle_session_has_one_loop_timer(peer, client):
+async def test_idle_session_has_one_loop_timer_beside_the_standby_timer(peer, client):
     def timers():
         return sum(not handle.cancelled() for handle in jumping_loop()._scheduled)
 
     await let_pass(4)
     with_session = timers()
     await client.close()
-    assert with_session - timers() == 1
+    assert with_session - timers() == 2
