@@ -50,7 +50,7 @@ def test_many_callers_write_through_faults_in_one_session(connect, cluster, gate
 
 
 def test_checker_detects_a_session_per_write_without_numbering(connect, cluster, name):
-    with GatewayProcess(cluster.address, constants={"RELAY_SINCE": 99}) as gateway:
+    with GatewayProcess(cluster.address, constants={"blocked": ["/v1/session/open"]}) as gateway:
         with Stream(name, connect([gateway.url]), cluster) as stream:
             stream.await_writes(200)
         assert stream.check() == ["the writes opened more than 20 sessions"]

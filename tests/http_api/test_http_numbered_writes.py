@@ -133,9 +133,8 @@ def small_sessions(tmp_path_factory):
         yield cluster
 
 
-@pytest.mark.parametrize("relay_since", [6, 99])
-def test_full_lease_is_refused_with_429_and_held_until_released(small_sessions, name, relay_since):
-    with GatewayProcess(small_sessions.address, constants={"RELAY_SINCE": relay_since}) as gateway:
+def test_full_lease_is_refused_with_429_and_held_until_released(small_sessions, name):
+    with GatewayProcess(small_sessions.address) as gateway:
         lease = {"lease": gateway.ok("lock/acquire", {"name": name})["lease"]}
         replies = [gateway.post("transaction", {**lease, "add": [{"name": name}]}) for _ in range(5)]
         assert [reply.status for reply in replies[:4]] == [200] * 4

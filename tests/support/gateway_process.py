@@ -24,6 +24,8 @@ from raftcoord.cli import main
 if constants := json.loads(sys.argv.pop(1)):
     import raftcoord.http_api.server
     modules = [module for name, module in sys.modules.items() if name.startswith("raftcoord.http_api.")]
+    for path in constants.pop("blocked", ()):
+        del raftcoord.http_api.server._ROUTES[path]
     for name, value in constants.items():
         owners = [module for module in modules if hasattr(module, name)]
         assert owners, name
@@ -78,7 +80,7 @@ class GatewayProcess:
         address: the cluster's address; None lets the gateway find a local cluster.
         flags: further arguments, which may override `--listen`.
         constants: module constants of `raftcoord.http_api` to replace, such as limits. A function is
-            replaced by one that returns the value.
+            replaced by one that returns the value. "blocked" lists paths that get 404, as from a proxy.
         environment: further environment variables.
 
     Attributes:
