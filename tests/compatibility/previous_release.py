@@ -35,8 +35,11 @@ MOVED: Final = {
     "testing/queue_model.py": "simulator/checks/queue_model.py",
     "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
 }
-# Defaults that the release's tests keep, as users do with a setting: the current and released source text.
-UPGRADE_STEPS: Final = {"server/config/settings.py": ('] = "manual"', '] = "auto"')}  # `bootstrap`
+# The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
+UPGRADE_STEPS: Final = {
+    "raftcoord/server/config/settings.py": ('] = "manual"', '] = "auto"'),  # `bootstrap`
+    "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
+}
 
 
 def golden_lines(text: str) -> Counter[tuple[int, str]]:
@@ -105,12 +108,13 @@ def with_moved_modules(tree: Path) -> Path:
     return package
 
 
-def apply_upgrade_steps(package: Path) -> None:
-    """Do for the release's tests what the changelog tells users to do, where many would only time out."""
-    for name, (current, released) in UPGRADE_STEPS.items():
-        source = (package / name).read_text("utf-8")
-        assert source.count(current) == 1, name
-        (package / name).write_text(source.replace(current, released), "utf-8")
+def apply_upgrade_steps(tree: Path, package: Path) -> None:
+    """Do for the release's tests what the changelog tells users to do. Otherwise many compare nothing."""
+    for name, (old, new) in UPGRADE_STEPS.items():
+        file = package / name.removeprefix("raftcoord/") if name.startswith("raftcoord/") else tree / name
+        source = file.read_text("utf-8")
+        assert source.count(old) == 1, name
+        file.write_text(source.replace(old, new), "utf-8")
 
 
 def define_deleted_names(tree: Path, package: Path) -> None:
@@ -159,7 +163,7 @@ def main() -> int:
         print(f"Running the tests of {release} on the current package:", flush=True)
         sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
         package = with_moved_modules(tree)
-        apply_upgrade_steps(package)
+        apply_upgrade_steps(tree, package)
         define_deleted_names(tree, package)
         return compare(tree, package, [*sample, *arguments.tests], options, accepted)
 
