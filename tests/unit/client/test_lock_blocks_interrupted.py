@@ -92,7 +92,7 @@ def check_every_point(
         with block() if is_nested else contextlib.nullcontext():
             outer = kept(peer)
             with after_skipped_exit(block):
-                where = interrupted_in_this_thread(place, lambda: enter(block()))
+                where = interrupted_in_this_thread(place, lambda: enter(block()), "")
             enter(block())  # raises NotHolder if the cleanup has released this block's grant
             until(functools.partial(holds_only, outer), client, f"wrong grants after {where}")
         assert not kept(peer), where
