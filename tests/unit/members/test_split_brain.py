@@ -77,7 +77,7 @@ async def test_recovered_cluster_permanently_evicts_returning_old_members(back: 
         assert running["b"].values.applied == [b"before", b"after"]
         for member in others:
             await member.engine.stop()
-            with pytest.raises(Excluded, match="start it with an empty data directory and --join"):
+            with pytest.raises(Excluded, match="start it with an empty data directory, and run"):
                 await member.start()
 
 
