@@ -115,7 +115,7 @@ _SPLIT_BRAIN: Final = (
     "replica {name!r} belongs to the cluster of {others} ({join}), which knows it by a different data "
     "directory; running it with {path} would cause a split brain. Put the original directory back, or run `"
     + _REPLACE
-    + "` and start it with an empty data directory, and run {join}"
+    + "` and start it with an empty data directory and --join {join}"
 )
 _PREDECESSOR_RUNNING: Final = (
     "the cluster from which the data in {path} was restored, or another cluster on its hosts, is still "

@@ -325,7 +325,7 @@ def test_joiner_is_rejected_without_bootstrapped_cluster_and_member_add() -> Non
 
 
 @pytest.mark.parametrize(
-    ("is_manual", "advice"), [(False, "an empty data directory, and run"), (True, "wait to be admitted")]
+    ("is_manual", "advice"), [(False, "an empty data directory and --join"), (True, "wait to be admitted")]
 )
 def test_advice_for_late_replica_depends_on_bootstrap_mode(is_manual: bool, advice: str) -> None:
     late = Side("d", names=["a", "d"])
