@@ -1,7 +1,6 @@
 """Ctrl-C at any point of a blocking `work` is raised, leaves nothing claimed, and counts no delivery."""
 
 import asyncio
-import gc
 import re
 import threading
 
@@ -74,14 +73,22 @@ def test_interrupt_while_the_loop_thread_starts_is_not_hidden(monkeypatch):
         def start(self):
             threading.Event().wait(0)  # like `Thread.start`, if the new thread has not run yet
 
+    class InterruptedAfterRelease(threading.Condition):
+        def _release_save(self):
+            super()._release_save()
+            raise CtrlC
+
     created = []
     monkeypatch.setattr(loop_thread.green, "native_thread", SlowToStart)
-    gc.disable()  # a collection runs finalizers, which renumber the points, so that one can be skipped
     try:
-        points = list(everywhere(loop_thread.LoopThread, "Event.wait"))
+        assert list(everywhere(loop_thread.LoopThread, "Event.wait"))
+        # The sweep can skip this point, after which the lock is released twice, so it is forced here.
+        event = threading.Event()
+        event._cond = InterruptedAfterRelease(threading.Lock())
+        monkeypatch.setattr(SlowToStart, "start", lambda self: event.wait(0))
+        with pytest.raises(CtrlC):
+            loop_thread.LoopThread()
     finally:
-        gc.enable()
         for thread in created:
             loop_thread.forking.unwatch(thread)
             thread.loop.close()
-    assert any("Condition._release_save has called C" in where for where in points)
