@@ -22,8 +22,8 @@ async def paced_connection():
     sending.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, 20_000_000)
     _, sender = await asyncio.open_connection(sock=sending)
     reader, receiver = await asyncio.open_connection(sock=receiving)
-    for writer in sender, receiver:
-        jumping_loop().ending.callback(writer.transport.abort)
+    for writer in sender, receiver:  # the callback keeps the writer alive: its finalizer would close it
+        jumping_loop().ending.callback(lambda kept: kept.transport.abort(), writer)
     sender.write(DATA)
     return reader, receiver
 
