@@ -180,7 +180,7 @@ def _delete_queue(operation: Close | ConfigureTimed) -> list[float]:
 
 def _queue_figures() -> Iterator[Figure]:
     yield _longest("pipelined puts with their own keys", _pipeline_puts())
-    yield _longest("`rm` or `close()` of a queue with a million items", _delete_queue(Close(b"q")))
+    yield _longest("`rm` or `delete()` of a queue with a million items", _delete_queue(Close(b"q")))
     expiring = ConfigureTimed(b"q", TimedOptions(unused_ttl_ms=1))
     yield _longest("`unused_ttl` of a queue with a million items", _delete_queue(expiring))
 

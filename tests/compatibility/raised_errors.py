@@ -89,7 +89,7 @@ def refusals(errors: Errors, address: str) -> None:
             call()
     if accepts(Semaphore, "fenced"):
         with contextlib.suppress(RaftcoordError), Semaphore(1, "closed", fenced=True):
-            Semaphore(1, "closed").close()
+            Semaphore(1, "closed").delete()
             with errors.of("write under a closed semaphore"):
                 Variable("text").set(1)
 

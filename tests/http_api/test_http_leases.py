@@ -105,7 +105,7 @@ def test_http_lease_expires_unless_renewed_but_not_while_waiting(gateway, client
 
 def test_http_lease_of_closed_semaphore_fails_transactions_but_renews(gateway, client, name):
     lease = {"lease": gateway.ok("semaphore/acquire", {"name": name, "max_leases": 2})["lease"]}
-    Semaphore(2, name, client=client).close()
+    Semaphore(2, name, client=client).delete()
     gateway.ok("lease/renew", lease)
     write = {**lease, "set": [{"name": name, "value": "stale"}]}
     assert gateway.post("transaction", write).error[:2] == (410, "lease_lost")
@@ -145,7 +145,7 @@ def test_finished_http_claim_retains_no_copy_of_item(cluster, gateway, client, n
         gateway.ok(route, {**lease, "ack": True} if route == "transaction" else lease, key=name)
         assert gateway.post("queue/claim", claim, key=name).error == (410, "lease_lost", "no")
     assert gateway.ok("wait/cancel", cancel, key=name) == {"cancelled": False}
-    queue.close()
+    queue.delete()
     assert cluster.status(0)["store_bytes"] < before_bytes + 100_000
 
 

@@ -114,7 +114,7 @@ def test_copy_from_and_its_export_keep_time_limit(cli, cluster, tmp_path):
     assert cli("queue", "put", "saved/jobs", "1", "--time-limit", "90s").code == 0
     Admin(cluster.address, secret=cluster.secret).backup(file)
     with closing(Client(cluster.address, set_as_default=False)) as client:
-        Queue("saved/jobs", client=client).close()
+        Queue("saved/jobs", client=client).delete()
     copy = "copy-from", file, "--prefix", "saved/"
     assert json.loads(cli(*copy, "--jsonl").out.splitlines()[0])["options"] == {"time_limit_ms": 90_000}
     assert cli(*copy).code == 0

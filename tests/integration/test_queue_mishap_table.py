@@ -73,7 +73,7 @@ class Cell:
         self.held, self.slots = CAPACITIES[name]
         self.scraped_at = time.monotonic()
         self.queue = Queue(QUEUE, client=client)
-        self.queue.close()
+        self.queue.delete()
         self.queue.configure(deliveries_max=5, retry_delay=0)
         self.queue.pause()
         directory.mkdir()

@@ -153,7 +153,7 @@ async def test_closing_fenced_semaphore_rejects_writes_of_its_holders(server, is
         semaphore = aio.Semaphore(1, "l", fenced=True)
         with contextlib.suppress(SemaphoreClosed):
             async with semaphore:
-                await asyncio.create_task((semaphore if is_same_handle else aio.Semaphore(1, "l")).close())
+                await asyncio.create_task((semaphore if is_same_handle else aio.Semaphore(1, "l")).delete())
                 outcomes = await write_everything(client)
         assert set(outcomes) == {LockLost}
         assert await aio.Variable("x").add() == 1
@@ -387,7 +387,7 @@ async def test_lock_lost_says_whether_write_may_have_taken_effect(server):
         assert [await applied(), await applied()] == ["unknown", "no"]
     async with client_of(server):
         await aio.Semaphore(1, "s", fenced=True).acquire()
-        await aio.Semaphore(1, "s").close()
+        await aio.Semaphore(1, "s").delete()
         assert await applied() == "no"
 
 

@@ -288,7 +288,7 @@ async def test_lost_rlock_raises_lock_lost_at_every_nesting_level(peer: Peer, cl
 async def test_closed_semaphore_rejects_acquire_and_sends_no_release(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(2, "s", client)
     async with semaphore:
-        await semaphore.close()
+        await semaphore.delete()
     with pytest.raises(RuntimeError, match="closed"):
         await semaphore.acquire()
     assert not peer.of(semaphores.Release), "a lost lease must not be released"

@@ -24,6 +24,6 @@ async def test_child_task_writes_again_under_its_own_lease(server):
         with contextlib.suppress(SemaphoreClosed):
             async with aio.Semaphore(1, "s", fenced=True):
                 task = asyncio.create_task(child())
-                await aio.Semaphore(1, "s").close()
+                await aio.Semaphore(1, "s").delete()
         resume.set()
         assert await task == 1

@@ -76,7 +76,7 @@ async def test_refused_call_changes_nothing(peer: Peer, client, limit, error):
 async def test_closed_handle_does_not_create_the_semaphore_again(peer: Peer, client):
     serve(peer, harness_at())
     semaphore = aio.Semaphore("s", 3, client)
-    await semaphore.close()
+    await semaphore.delete()
     with pytest.raises(SemaphoreClosed):
         await semaphore.configure(max_leases=5)
     assert await semaphore.status() is None
