@@ -137,6 +137,14 @@ def test_copy_restores_options_labels_and_unacknowledged_items(tmp_path):
     ]
 
 
+def test_delayed_items_keep_their_order_when_requests_are_slow(cluster):
+    cluster.back_up(PutTimed(JOBS, NUMBERS, delay_ms=60_000))
+    clock_ms = itertools.count(TAKEN_AT_MS, 500)  # it advances while the cluster's time stands still
+    copier = Copier(cluster.contents, cluster, lambda: next(clock_ms))
+    asyncio.run(copier.copy(cluster.contents.select(Selection(prefix="a/"))))
+    assert [item[0] for item in cluster.harness.ask(Items(JOBS, 9))[1][1]] == NUMBERS
+
+
 def check_crash_at_every_request(path):
     for crash_at in itertools.count():
         cluster, consumed, requests = Cluster(path), [], itertools.count()
