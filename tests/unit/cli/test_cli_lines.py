@@ -190,51 +190,44 @@ def test_multiline_json_on_stdin_is_parsed_as_one_value(
     assert values_of(raw=True) == text.splitlines()
 
 
-@pytest.mark.parametrize("burst_bytes", [1, 1000])
 @pytest.mark.parametrize(
-    ("data", "values", "warning"),
+    ("data", "problem"),
     [
-        (b"{\n", ["{"], "line 1, column 2"),
-        (b'1\n\n{"id": 7},\n', [1, '{"id": 7},'], "line 3, column 10"),
-        (b'{"a": NaN}\n', ['{"a": NaN}'], "line 1, column 7"),
-        (b"up\n{\n\nadmin off\n}\n2", ["up", "{", "admin off", "}", 2], "line 4, column 1"),
-        (b'{\n{\n"a": 1\n}\n', ["{", {"a": 1}], "line 2, column 1"),
-        (b'{"a":\n{"a": 2}\n{"a": 3}\n', ['{"a":', {"a": 2}, {"a": 3}], "line 1 is read as text"),
-        (b"[\n1,\n\n", ["[", "1,"], "incomplete"),
-        (b'{\n"a": 1\n}\n}\n', [{"a": 1}, "}"], "line 4, column 1"),
-        (b'// export\n{"a": 1}\n{"a": 2}', ["// export", {"a": 1}, {"a": 2}], "is a comment"),
+        (b"{\n", "line 1, column 2"),
+        (b'1\n\n{"id": 7},\n', "line 3, column 10"),
+        (b'{"a": NaN}\n', "line 1, column 7"),
+        (b"up\n{\n\nadmin off\n}\n2", "line 4, column 1"),
+        (b'{\n{\n"a": 1\n}\n', "line 2, column 1"),
+        (b'{"a":\n{"a": 2}\n{"a": 3}\n', "line 3, column 1"),
+        (b"[\n1,\n\n", "incomplete"),
+        (b'{\n"a": 1\n}\n}\n', "line 4, column 1"),
+        (b'// export\n{"a": 1}\n{"a": 2}', "line 1 .* is a comment"),
+        (b"```json\n[1, 2]\n```\n", "line 1 .* is a Markdown code fence"),
+        (b'Here it is:\n```\n{"a": 1}\n```\n', "line 2 .* is a Markdown code fence"),
+        (b"7\n3.11\n3.10\n", "line 3 of standard input, 3.10, would become 3.1"),
     ],
 )
-def test_broken_json_on_stdin_is_read_by_line_with_warning(
-    monkeypatch, capsys, burst_bytes, data, values, warning
-):
-    bursts = [(data[at : at + burst_bytes], False) for at in range(0, len(data), burst_bytes)]
-    monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([*bursts, (b"", True)]))
-    assert values_of() == values
-    [line] = capsys.readouterr().err.splitlines()
-    assert warning in line
+def test_broken_json_on_stdin_is_refused_and_writes_nothing(feed, data, problem):
+    put = []
+    feed(data)
+    with pytest.raises(click.UsageError, match=f"{problem}.* --raw"):
+        put_lines(put.extend, None, raw=None)
+    assert put == []
+    feed(data)
+    assert values_of(raw=True) == data.decode().splitlines()
 
 
-@pytest.mark.parametrize("line", ["{", "[", '{"a":'])
-def test_unclosed_brackets_on_stdin_cost_linear_work_and_few_warnings(feed, monkeypatch, capsys, line):
-    scanned = []
-    monkeypatch.setattr(stdin_lines, "open_brackets", lambda line: scanned.append(line) or 1)
-    feed(f"{line}\n".encode() * 3000)
-    assert values_of() == [line] * 3000
-    assert len(scanned) <= 3 * 3000
-    assert 1 <= len(capsys.readouterr().err.splitlines()) <= 10
-
-
-def test_truncated_json_on_stdin_does_not_hold_back_later_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_json_on_stdin_is_refused_before_the_stream_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     def bursts() -> Iterator[tuple[bytes, bool]]:
         yield b'{\n"id": 1\n}\n{"id": 2\n', False
         yield b'{"id": 3}\n', False
-        assert put == [{"id": 1}, '{"id": 2', {"id": 3}]
-        yield b"", True
+        pytest.fail("the command waited for more input")
 
     put: list[Any] = []
     monkeypatch.setattr(stdin_lines, "_read_bursts", bursts)
-    put_lines(put.extend, None, raw=None)
+    with pytest.raises(click.UsageError, match="line 5") as raised:
+        put_lines(put.extend, None, raw=None)
+    assert (put, raised.value.__notes__) == ([{"id": 1}], ["The first 3 lines were written"])
 
 
 def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,20 +237,10 @@ def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytes
         values_of()
 
 
-@pytest.mark.parametrize("opening", ["```json", "```"])
-def test_markdown_fence_is_read_as_text_with_warning(feed: Feed, capsys, opening: str) -> None:
-    feed(f"{opening}\n[1, 2]\n```\n~~~~^^^\n".encode())
-    assert values_of() == [opening, [1, 2], "```", "~~~~^^^"]
-    assert [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()] == [
-        f"warning: line {number} of standard input is a Markdown code fence" for number in (1, 3)
-    ]
-
-
-def test_stdin_warns_once_about_numbers_that_lose_their_spelling(feed: Feed, capsys) -> None:
-    feed(b"[\n1.10\n]\n7\n19.90\n3.10\n8\n77950e8\n")
-    assert values_of() == [[1.1], 7, 19.9, 3.1, 8, "77950e8"]
-    [warning] = capsys.readouterr().err.splitlines()
-    assert "line 5 of standard input, 19.90, is a JSON number, so it is read as 19.9" in warning
+def test_markdown_text_and_commit_hashes_on_stdin_stay_text(feed: Feed) -> None:
+    lines = ["# Steps", "```", "make test", "```", "~~~~^^^", "77950e8"]
+    feed("\n".join([*lines, "[\n1.10\n]"]).encode())
+    assert values_of() == [*lines, [1.1]]
 
 
 def test_stdin_with_json_keeps_numbers_and_documents_without_a_warning(feed: Feed, capsys) -> None:

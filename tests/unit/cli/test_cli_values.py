@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import json
-import re
 import tomllib
 from decimal import Decimal
 from typing import Any
@@ -13,7 +12,7 @@ from uuid import UUID
 import click
 import pytest
 
-from raftcoord.cli.values import parse_value
+from raftcoord.cli.values import json_or_text, parse_value
 from raftcoord.console.texts import jsonable
 from raftcoord.local.toml_text import toml_text
 
@@ -28,7 +27,6 @@ from raftcoord.local.toml_text import toml_text
         ('{"a": [1, true]}', {"a": [1, True]}),
         ("hello", "hello"),
         ("{broken", "{broken"),
-        ("", ""),
         ("NaN", "NaN"),
         ("-Infinity", "-Infinity"),
         ("1234e567", "1234e567"),
@@ -57,15 +55,14 @@ def test_cli_value_is_parsed_as_json_or_else_text(text: str, value: Any) -> None
         ("[{'a': 1}]", "line 1, column 3"),
     ],
 )
-def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, capsys):
+def test_cli_refuses_malformed_json_with_its_position(text, place):
     assert parse_value(text, raw=True) == text
-    assert not capsys.readouterr().err
-    assert parse_value(text, raw=None) == text
-    assert re.match(f"warning: the value is not valid JSON at {place} .* --raw", capsys.readouterr().err)
+    with pytest.raises(click.UsageError, match=f"the value is not valid JSON at {place} .* --raw"):
+        parse_value(text, raw=None)
 
 
 @pytest.mark.parametrize(
-    ("text", "warns"),
+    ("text", "is_refused"),
     [
         ("", True),
         ('// a\n# b\n{"a": 1}', True),
@@ -81,9 +78,13 @@ def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, c
         ("```\nmake test\n```", False),
     ],
 )
-def test_cli_warns_about_empty_value_and_json_after_comment_or_fence(text, warns, capsys):
-    parse_value(text, raw=None)
-    assert bool(capsys.readouterr().err) == warns
+def test_cli_refuses_empty_value_and_json_after_comment_or_fence(text, is_refused):
+    assert parse_value(text, raw=True) == text
+    if is_refused:
+        with pytest.raises(click.UsageError, match="--raw"):
+            parse_value(text, raw=None)
+    else:
+        assert parse_value(text, raw=None) == text.strip('"')
 
 
 @pytest.mark.parametrize(
@@ -134,9 +135,8 @@ def test_cli_with_json_refuses_text():
         *('"3.10"', "[3.10]", '{"price": 19.90}', "03.10", "3.10.0", "1234e567"),
     ],
 )
-def test_cli_does_not_warn_about_ordinary_numbers_or_text(text, capsys):
-    parse_value(text, raw=None)
-    assert not capsys.readouterr().err
+def test_cli_accepts_ordinary_numbers_and_text(text):
+    assert parse_value(text, raw=None) == json_or_text(text)
 
 
 def test_toml_writer_round_trips_settings() -> None:
