@@ -209,6 +209,10 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue claim_labelled": (_claim_labelled, _plain),
     "queue claim_many": (_claim_many, _plain),
     "queue nack": (_nack, _plain),
+    "queue held_claims": (
+        lambda name, *fences: queue.HeldClaims(pack_name(name), [*map(int, fences)]),
+        _plain,
+    ),
     "queue configure": (_configure, _plain),
     "topic publish": (_publish, _plain),
     "variable set_with": (lambda *words: _made(variable.Set, words), _plain),
