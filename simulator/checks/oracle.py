@@ -184,6 +184,7 @@ class Oracle:
         if isinstance(operation, LeaderOperation) and type(operation) in ClusterModel.operations:
             self.model.effects = []
             self._compare(self.cluster.apply(operation), result, f"{operation} at index {self.index}")
+            self.model.version = self.cluster.version
             return
         if isinstance(operation, LeaderOperation) and type(operation) in TokenModel.operations:
             self._compare(self.tokens.apply(operation), result, f"{operation!r:.200} at index {self.index}")

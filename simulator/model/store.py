@@ -25,6 +25,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
+from raftcoord.protocol.versions import THIS_RELEASE
 from simulator.model import limits
 from simulator.model.deferral import Deferral
 from simulator.model.quotas import QuotaModel
@@ -318,6 +319,7 @@ class Model:
         self.quotas = QuotaModel()
         self.voided_fences: list[Number] = []  # revoked without notifying their holders
         self.now_ms = 0
+        self.version = THIS_RELEASE.max_version  # the cluster version; the oracle follows the log
         self.owner_of: Callable[[int], str] = lambda session_id: ""  # a session's token
         self.permits: Callable[[str, Operation[Any]], bool] = lambda owner, operation: True
         self.release_budget = self.wait_budget = 0  # cleanup work left in this batch
