@@ -8,7 +8,8 @@ from itertools import islice
 
 import pytest
 
-from raftcoord.protocol.cron import Cron, Every
+from raftcoord import aio
+from raftcoord.protocol.cron import Cron, Every, check_steps, parse_schedule
 
 
 def next_runs(text: str, after: str, zone: str = "Europe/Zurich", count: int = 3) -> list[str]:
@@ -149,3 +150,18 @@ def test_cron_without_tzdata_supports_utc_and_suggests_install(
 
 def test_interval_schedule_is_aligned_to_unix_epoch() -> None:
     assert [Every(300_000).next_ms(after) for after in (0, 299_999, 300_000)] == [300_000, 300_000, 600_000]
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["*/90 * * * *", "5,0-59/61 * * * *", "0 */36 * * *", "0 0 1/45 * *", "0 0 1 */18 *", "0 0 * * mon/14"],
+)
+def test_schedule_refuses_a_cron_step_beyond_its_field_but_a_stored_one_runs(text):
+    with pytest.raises(ValueError, match=r"a step restarts with its field.*use `every`"):
+        aio.Schedule("sync", into="jobs", cron=text)
+    assert parse_schedule(f"cron UTC {text}").next_ms(0) > 0
+
+
+@pytest.mark.parametrize("text", ["*/60 */24 */31 */12 */7", "*/45 * L * fri#2", "@daily"])
+def test_cron_step_may_span_its_whole_field(text):
+    assert check_steps(text) is None
