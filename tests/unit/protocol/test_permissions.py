@@ -176,22 +176,25 @@ def test_arbitrary_name_bytes_cannot_bypass_prefix_permission(packed: bytes) -> 
     assert (missing is None) == (path is not None and path.startswith("secret/"))
     assert ALL_PERMISSIONS.missing_permission(operation) is None
     if missing is not None:
-        missing.message("worker").encode()
+        missing.message("worker", Permissions()).encode()
 
 
 def test_permission_error_names_missing_permission_and_grant_command() -> None:
     missing = Permissions().missing_permission(variable.Set(pack_name("web 1/x"), b"v"))
     assert missing is not None
-    assert missing.message("worker") == (
+    assert missing.message("worker", Permissions()) == (
         "the token 'worker' may not write 'web 1/x'; an administrator can allow it with "
         "`raftcoord token grant worker --write 'web 1/x'`"
     )
-    assert missing.message("") == "a token is required to write 'web 1/x': set RAFTCOORD_TOKEN or pass token="
-    assert MissingPermission(Needs.ADMIN).message("ops") == (
+    assert (
+        missing.message("", Permissions())
+        == "a token is required to write 'web 1/x': set RAFTCOORD_TOKEN or pass token="
+    )
+    assert MissingPermission(Needs.ADMIN).message("ops", Permissions()) == (
         "the token 'ops' may not administer the cluster; an administrator can allow it with "
         "`raftcoord token grant ops --admin`"
     )
-    assert len(MissingPermission(Needs.WRITE, "n" * 500).message("ops")) < 200
+    assert len(MissingPermission(Needs.WRITE, "n" * 500).message("ops", Permissions())) < 200
 
 
 def test_invalid_permission_pattern_is_rejected_with_hint() -> None:
@@ -212,3 +215,23 @@ def test_permissions_support_union_and_difference() -> None:
     assert one.union(other) == Permissions(("a/", "c"), ("b/",), admin=True)
     assert one.union(other).without(one) == Permissions(("c",), (), admin=True)
     assert one.union(other).without(other) == Permissions((), ("b/",))
+
+
+def test_permission_error_names_the_prefixes_of_a_token_whose_namespace_was_forgotten():
+    granted = Permissions(("config/",), ("shop/", "flag"))
+    assert MissingPermission(Needs.WRITE, "jobs").message("worker", granted) == (
+        "the token 'worker' may not write 'jobs'. Its prefixes are 'shop/': check the client's namespace. "
+        "Otherwise, an administrator can allow it with `raftcoord token grant worker --write jobs`"
+    )
+    assert "'shop/', 'config/'" in MissingPermission(Needs.READ, "jobs").message("worker", granted)
+    for missing in MissingPermission(Needs.WRITE, "config/x"), MissingPermission(Needs.ADMIN):
+        assert "namespace" not in missing.message("worker", granted)
+
+
+@pytest.mark.parametrize("length", [1, 60, 100, 500])
+def test_permission_error_is_never_cut_inside_its_command(length):
+    granted = Permissions(writes=tuple(f"tenant-{number}/" for number in range(1000)))
+    text = MissingPermission(Needs.WRITE, "n" * length).message("t" * 64, granted)
+    assert len(text) <= 400
+    assert "'tenant-0/'" in text
+    assert text.count("`") in (0, 2)

@@ -78,7 +78,9 @@ async def test_token_permissions_allow_or_deny_each_request(server: ReplicaServe
         "the token 'worker' may not write 'config/x'; an administrator can allow it with "
         "`raftcoord token grant worker --write config/x`",
     ]
-    assert (await client.ask([4, 0, variable.Get(NAME, wait=False)]))[1] == Code.DENIED
+    _, code, text = await client.ask([4, 0, variable.Get(NAME, wait=False)])
+    assert code == Code.DENIED
+    assert "Its prefixes are 'jobs/', 'config/': check the client's namespace" in text
     read = topic.Read(NAME, 0, 1)
     assert (await client.ask([-5, "follow", read]))[1] == Code.DENIED
     _, code, text = await client.ask([-6, "snapshot"])
