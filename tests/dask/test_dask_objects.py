@@ -14,7 +14,7 @@ import dask
 import pytest
 from distributed import Client, worker_client
 
-from raftcoord import aio
+from raftcoord import MessagesMissed, aio
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
 from raftcoord.dask.names import RECORD_MARKER, Record, encode
 from raftcoord.local.local_cluster import LocalCluster
@@ -248,6 +248,17 @@ def test_dask_pub_takes_its_retention_to_a_task(client: Client, name: str) -> No
     sub = Sub(name)
     client.submit(publish_numbers, Pub(name, retention_count=12_000), 12_000).result()
     assert [sub.get(timeout=0) for _ in range(12_000)] == list(range(12_000))
+
+
+def test_dask_sub_raises_a_gap_once_but_not_for_the_start_of_a_copy(client: Client, name: str) -> None:
+    sub, pub = Sub(name), Pub(name, retention_count=3)
+    publish_numbers(pub, 5)
+    oldest = Sub(name, from_offset="start")
+    publish_numbers(pub, 1)
+    with pytest.raises(MessagesMissed):
+        sub.get(timeout=0)
+    assert (sub.get(timeout=0), sub.missed) == (3, 3)
+    assert client.submit(Sub.get, oldest, 0).result() == 3
 
 
 @pytest.mark.parametrize("limit", ["retention_count", "retention_bytes"])

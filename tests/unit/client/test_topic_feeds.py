@@ -13,7 +13,7 @@ import pytest
 
 from raftcoord import Admin, AuthenticationFailed, ClientState, aio
 from raftcoord.client.session import feeds
-from raftcoord.objects.topic.handle import TopicDeleted
+from raftcoord.objects.topic.handle import MessagesMissed, TopicDeleted
 from raftcoord.protocol.errors import CallTimeout, ClientClosed, Code, NoAnswer, SessionLost
 from raftcoord.server.api import reads
 from raftcoord.server.api.handshake import Phase
@@ -151,6 +151,8 @@ async def test_nothing_is_buffered_for_a_later_get(server):
     pub, sub = await caught_up(server, retention_count=3)
     for number in range(10):
         await pub.put(number)
+    with pytest.raises(MessagesMissed):
+        await sub.get()
     assert (await sub.get(), sub.missed) == (7, 7)
 
 
@@ -249,6 +251,9 @@ async def test_slow_reader_writes_little(server, retention, prefetch):
     for number in range(60):
         await pub.put_many([number] * 3)
         await let_pass(0.05)
+        with contextlib.suppress(MessagesMissed):
+            await sub.get()
+            continue
         await sub.get()
     assert (applied(), waiters(server)) == (60 + 1, 0)  # and the anchor's cancellation
 
@@ -257,7 +262,8 @@ async def test_subscriber_is_pushed_again_after_a_gap(server):
     pub, sub = await caught_up(server, retention_count=3)
     gets = await waiting(sub)
     await pub.put_many(range(10))
-    assert (await gets, sub.missed, await sub.get(), await sub.get()) == ([7], 7, 8, 9)
+    assert (type((await gets)[0]), sub.missed) == (MessagesMissed, 7)
+    assert [await sub.get() for _ in range(3)] == [7, 8, 9]
     await deliver(pub, sub, count=13)
     assert waiters(server) == 1
 
