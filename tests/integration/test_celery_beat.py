@@ -13,6 +13,7 @@ from raftcoord import Admin, LocalCluster, Queue, Schedule, Variable
 from raftcoord.celery import beat_roster
 from tests.support.celery_apps import app_at, beat_of, make_shop, names_in
 from tests.support.full_store import full_store
+from tests.support.waiting import eventually
 
 HOURLY = {"schedule": 3600}
 
@@ -223,20 +224,18 @@ def test_beat_names_message_ttl_as_reason_that_entry_needs_it(app, start, caplog
 
 
 @pytest.mark.parametrize(
-    ("entry", "task_expires", "warnings"),
+    ("options", "task_expires", "missed"),
     [
-        ({"options": {"expires": 60}}, None, 1),
-        ({}, 60, 1),
-        ({}, None, 0),
-        ({"options": {"expires": 60, "missed": "all"}}, None, 0),
-        ({"options": {"expires": 60, "missed": "last"}}, None, 0),
-        ({"options": {"expires": 60, "countdown": 1}}, None, 0),  # beat sends every run itself
-        ({"options": {"expires": 60}, "task": "celery.backend_cleanup", "args": ()}, None, 0),
+        ({"expires": 60}, None, "all"),
+        ({}, 60, "all"),
+        ({}, None, "last"),
+        ({"missed": "all"}, None, "all"),
+        ({"expires": 60, "missed": "last"}, None, "last"),
     ],
 )
-def test_beat_warns_that_an_entry_with_expires_can_lose_a_run(
-    app, start, run, caplog, entry, task_expires, warnings
-):
+def test_beat_entry_with_expires_sends_every_run_by_default(app, start, options, task_expires, missed):
     app.tasks["add"].expires = task_expires
-    run(60, start(prices=HOURLY | entry))
-    assert caplog.text.count("prices can lose a run") == caplog.text.count('Add "missed": "all"') == warnings
+    start(prices={"schedule": 1, "options": options})
+    queue, schedule = Queue("queues/celery", client=app.backend.client), "beat/shop/prices"
+    assert eventually(lambda: queue.qsize() > 1 or Schedule(schedule, client=queue.client).status().missed)
+    assert (queue.qsize() > 1) == (missed == "all")

@@ -31,7 +31,8 @@ def make_app(url):
     if "DELIVERIES_MAX" in os.environ:
         deliveries_max = int(os.environ["DELIVERIES_MAX"])
         app.conf.broker_transport_options = {"deliveries_max": deliveries_max, "session_ttl": 4}
-        app.conf.broker_transport_options["fail_dead_letters"] = "FAILS" in os.environ
+        if "STAYS_PENDING" in os.environ:
+            app.conf.broker_transport_options["fail_dead_letters"] = False
 
     @app.task(name="do", shared=False)
     def do(what):
@@ -96,12 +97,12 @@ def test_celery_tasks_that_keep_returning_do_not_starve_the_queue(shop, tmp_path
 
 def test_celery_task_is_dead_lettered_at_delivery_limit_and_can_be_requeued(shop, tmp_path):
     result, dead = shop.tasks["do"].delay("reject"), queue_of(shop, "dead/celery")
-    with worker(shop, tmp_path, "-c1", DELIVERIES_MAX="3"):
+    with worker(shop, tmp_path, "-c1", DELIVERIES_MAX="3", STAYS_PENDING="1"):
         assert eventually(lambda: ids_in(dead) == [result.id])
         assert runs_in(tmp_path) == ["reject"] * 3
         assert [str(item.last_failure) for item in dead.items()] == ["rejected by the worker"]
     assert "transport_option_ignored" not in (tmp_path / "log").read_text()
-    assert "task_on_last_delivery" in (tmp_path / "log").read_text()
+    assert result.state == states.PENDING
     assert queue_of(shop).requeue_dead_letters() == 1
     with worker(shop, tmp_path, "-c1", DELIVERIES_MAX="0"):
         queue_of(shop).configure(retry_delay=0)
@@ -113,15 +114,15 @@ def test_celery_delivery_limit_spares_tasks_prefetched_with_one_that_kills_the_w
     do = shop.tasks["do"]
     poison, *others = [do.delay(what) for what in ("kill", "a", "b")]
     for _ in range(2):
-        with worker(shop, tmp_path, "-Psolo", "-c1", DELIVERIES_MAX="2") as program:
+        with worker(shop, tmp_path, "-Psolo", "-c1", DELIVERIES_MAX="2", STAYS_PENDING="1") as program:
             assert program.process.wait(WAIT_S) == -signal.SIGKILL
         assert eventually(lambda: queue_of(shop).unfinished() == queue_of(shop).qsize())
     assert ids_in(queue_of(shop, "dead/celery")) == [poison.id]
     assert ids_in(queue_of(shop)) == [result.id for result in others]
 
 
-def test_fail_dead_letters_fails_a_task_that_kills_its_workers_and_its_chord(shop, tmp_path):
-    do, options = shop.tasks["do"], {"DELIVERIES_MAX": "2", "FAILS": "1"}
+def test_celery_delivery_limit_fails_a_task_that_kills_its_workers_and_its_chord(shop, tmp_path):
+    do, options = shop.tasks["do"], {"DELIVERIES_MAX": "2"}
     result = chord([do.s("kill"), do.s("a")])(do.si("sum"))
     poison, prefetched = result.parent.results
     for _ in range(2):

@@ -6,6 +6,7 @@ import uuid
 
 import celery
 import pytest
+from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, Consumer, Producer
 from kombu import Queue as KombuQueue
 
@@ -116,11 +117,11 @@ def test_celery_worker_keeps_rejected_failed_and_unknown_tasks_for_a_retry(clust
             orders(client).requeue_dead_letters()
             assert eventually(lambda: all(app.AsyncResult(result.id).successful() for result in results))
             assert eventually(lambda: len(dead_letters(client)) == 1)
-    assert (tmp_path / "log").read_text().count("EXPIRE THERE AFTER 7 DAYS") == 1
+    assert (tmp_path / "log").read_text().count("nothing is routed through this exchange") == 1
 
 
 @pytest.mark.parametrize("exchange", ["dlx", ""])
-def test_celery_dead_letter_keeps_its_priority_and_expires_unless_requeued(connection, store, exchange):
+def test_celery_dead_letter_keeps_its_priority_and_never_expires(connection, store, exchange):
     send(connection, priority=7)
     for _ in range(2):
         with receiving(connection, {"x-dead-letter-exchange": exchange}) as message:
@@ -128,7 +129,7 @@ def test_celery_dead_letter_keeps_its_priority_and_expires_unless_requeued(conne
             message.reject()
         (letter,) = dead_letters(store)
         assert (letter.priority, letter.headers) == (7, {"rejected": "rejected by the worker"})
-        assert letter.expires_in_s == pytest.approx(WEEK_S, abs=WAIT_S)
+        assert letter.expires_in_s is None
         assert (orders(store).unfinished(), orders(store).requeue_dead_letters()) == (0, 1)
         assert [(item.priority, item.expires_in_s) for item in orders(store).items()] == [(7, None)]
 
@@ -170,7 +171,7 @@ def test_celery_requeued_run_of_a_schedule_keeps_its_task_id(connection, store):
         assert first.headers["id"] == second.headers["id"] != "template"
 
 
-def test_celery_large_body_outlasts_its_dead_letter(connection, store):
+def test_celery_large_body_of_a_dead_letter_stays_for_over_a_week(connection, store):
     body = "x" * 2**21
     with quota.finishing_task():  # only workers send large messages
         send(connection, body, headers={"task": "add", "id": "1"})
@@ -208,34 +209,32 @@ def test_celery_rejection_uses_the_dead_letter_queue_that_an_operator_chose(conn
 
 
 @pytest.mark.slow
-def test_celery_worker_that_may_not_write_dead_letters_warns_and_deletes(caplog):
+def test_celery_worker_that_may_not_write_dead_letters_does_not_start():
     with LocalCluster(1) as cluster:
         admin = Admin(cluster.address, secret=cluster.secret)
         owner = admin.add_token("owner", write=["shop/"])
         limited = admin.add_token("limited", write=["shop/queues/", "shop/bindings/"])
         with Client(cluster.address, token=owner, namespace="shop", set_as_default=False) as store:
-            for _ in range(2):
+            for count in (1, 2):
                 with connected(f":{limited}@{cluster.address}", "shop") as connection:
                     send(connection)
-                    with receiving(connection) as message:
-                        assert eventually(lambda: "REJECTED TASKS OF" in caplog.text)
-                        assert caplog.text.count("REJECTED TASKS OF queues/orders ARE DELETED") == 1
-                        message.reject()
-                assert (orders(store).unfinished(), dead_letters(store)) == (0, [])
+                    with pytest.raises(ImproperlyConfigured, match="write permission"), receiving(connection):
+                        pass
+                assert orders(store).qsize() == count
                 orders(store).configure(dead_letter="dead/orders")  # as a worker with more permissions does
-                warn_once.cache_clear()
-                caplog.clear()
 
 
-def test_celery_rejection_after_the_dead_letter_queue_became_unreachable_warns_and_deletes(
+def test_celery_rejection_after_the_dead_letter_queue_became_unreachable_is_redelivered(
     cluster, connection, store, caplog
 ):
     send(connection)
     with receiving(connection) as message, Client(cluster.address, set_as_default=False) as outside:
         Queue((store.namespace, "queues/orders"), client=outside).configure(dead_letter="elsewhere")
         message.reject()
-    assert orders(store).unfinished() == 0
+    assert orders(store).unfinished() == 1
     assert eventually(lambda: "rejected_tasks_not_kept" in caplog.text)
+    with pytest.raises(ImproperlyConfigured, match="in its namespace"), receiving(connection):
+        pass
 
 
 @pytest.mark.slow
@@ -260,4 +259,17 @@ def test_celery_warns_once_about_each_ignored_queue_argument(connection, caplog)
     assert [line.split(" text=")[0] for line in caplog.messages] == [
         f"queue_argument_ignored option={name!r}" for name in ignored
     ]
-    assert "x-message-ttl, ARE DELETED" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "argument"),
+    [
+        ({"queue_arguments": {"x-message-ttl": 0, **DEAD_LETTER_EXCHANGE}}, "x-message-ttl"),
+        ({"message_ttl": 60, "queue_arguments": {"x-dead-letter-exchange": ""}}, "x-message-ttl"),
+        ({"queue_arguments": {"x-single-active-consumer": True}}, "x-single-active-consumer"),
+    ],
+)
+def test_celery_refuses_a_queue_argument_that_is_unsafe_to_ignore(connection, store, options, argument):
+    with pytest.raises(ImproperlyConfigured, match=argument):
+        send(connection, declare=[KombuQueue("orders", **options)])
+    assert orders(store).qsize() == 0

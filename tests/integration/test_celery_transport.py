@@ -9,6 +9,7 @@ import uuid
 
 import pytest
 from celery import Celery, group
+from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, Consumer, Exchange, Producer
 from kombu import Queue as KombuQueue
 from kombu.exceptions import OperationalError
@@ -339,33 +340,32 @@ def test_broker_url_without_hosts_starts_no_local_cluster(monkeypatch, tmp_path,
         connection.transport.raftcoord.close()
 
 
-def test_kombu_ignores_redis_options_but_rejects_conflicting_key_prefixes(url, store, cli):
-    def publish(prefix, url=url):
-        with Connection(url, ssl=True, transport_options={"global_keyprefix": prefix}) as connection:
-            try:
-                send(connection, "q", prefix)
-            finally:
-                connection.transport.raftcoord.close()
-
-    for prefix in (None, "shop:", b"shop:", None):
-        publish(prefix)
-    publish("bank:", f"{url}-bank")
-    with pytest.raises(ValueError, match=r"'bank:'.*'shop:'.*own namespace") as refused:
-        publish("bank:")
-    assert waiting_in(store, "q") == 4
-    assert cli(*str(refused.value).partition("run: raftcoord ")[2].split(), "--yes").code == 0
-    publish("bank:")
+@pytest.mark.parametrize(
+    ("settings", "remedy"),
+    [
+        ({"broker_transport_options": {"global_keyprefix": "staging:"}}, "global_keyprefix.*namespace"),
+        ({"broker_transport_options": {"queue_name_prefix": "staging-"}}, "queue_name_prefix.*namespace"),
+        ({"broker_use_ssl": {"cert_reqs": 2}}, "plaintext.*RAFTCOORD_TOKEN"),
+    ],
+)
+def test_celery_sends_no_task_with_a_setting_that_is_unsafe_to_ignore(url, store, settings, remedy):
+    app = Celery(broker=url, set_as_current=False)
+    app.conf.update(settings)
+    with app, pytest.raises(ImproperlyConfigured, match=remedy):
+        app.send_task("charge")
+    assert waiting_in(store, "celery") == 0
 
 
 @pytest.mark.slow
-def test_kombu_global_keyprefix_needs_no_extra_token_permission(caplog):
-    with LocalCluster(1) as cluster:
-        token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/queues/"])
-        url = f"raftcoord://:{token}@{cluster.address}/shop"
-        with Connection(url, transport_options={"global_keyprefix": "shop:"}) as connection:
-            send(connection, "q", 1)
-            connection.transport.raftcoord.close()
-    assert "global_keyprefix_not_checked" in caplog.text
+def test_celery_accepts_ssl_with_a_token_and_the_backends_key_prefix():
+    with LocalCluster(1, host="127.0.0.1") as cluster:
+        url = f"raftcoord://:{cluster.token}@{cluster.address}/shop"
+        app = Celery(broker=url, backend="raftcoord://", set_as_current=False)
+        app.conf.update(broker_use_ssl=True, broker_transport_options={"global_keyprefix": ""})
+        app.conf.result_backend_transport_options = {"global_keyprefix": "shop:"}
+        with app.backend.client, app:
+            app.send_task("charge", ignore_result=True)
+            assert waiting_in(app.backend.client, "celery") == 1
 
 
 def test_broker_url_token_grants_access_only_to_its_namespace():

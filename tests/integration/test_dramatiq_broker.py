@@ -396,3 +396,12 @@ def test_paused_dramatiq_queue_keeps_its_messages_while_other_queues_run(broker)
         queue.resume()
         broker.join("default", timeout=WAIT_MS)
     assert done == ["before", "other", "paused"]
+
+
+@pytest.mark.parametrize(
+    "urls", ["{0}a/shop;{0}b/shop", "{0}:s3cr3t@a/shop;{0}:s3cr3t@b/shop", "{0}a/shop;b"]
+)
+def test_dramatiq_refuses_urls_joined_by_semicolons(urls):
+    with pytest.raises(ValueError, match="with commas") as refused:
+        Broker(urls.format("raftcoord://"))
+    assert "s3cr3t" not in str(refused.value)

@@ -22,7 +22,7 @@ def make_app(url):
     app = Celery("shop", broker=url, backend=url, set_as_current=False)
     app.conf.task_acks_late = True
     if limit := os.environ.get("DELIVERIES_MAX"):
-        app.conf.broker_transport_options = {"deliveries_max": int(limit), "fail_dead_letters": limit != "0"}
+        app.conf.broker_transport_options = {"deliveries_max": int(limit)}
 
     def run(job):
         Queue("done", client=app.backend.client).put(job)
