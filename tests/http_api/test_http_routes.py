@@ -352,4 +352,29 @@ def test_http_keep_retention_sets_limits_only_for_new_topic(gateway, client, nam
     assert publish(5, keep_retention=True, retention_count=1) == [3, 4, 5]
     assert publish(6, retention_count=1) == [6]
     assert publish(7, retention_count=None, retention_age_ms=3_600_000) == [7]
-    assert publish(8) == [7, 8]
+    assert publish(8, retention_count=2) == [7, 8]
+
+
+@pytest.mark.parametrize("route", ["topic/publish", "transaction"])
+def test_http_publish_keeps_omitted_retention_limits(gateway, client, name, route):
+    def retained_after_publish(**limits):
+        body = {"name": name, "value": "http", **limits}
+        gateway.ok(route, {"publish": [body]} if route == "transaction" else body)
+        status = gateway.ok("topic/status", {"name": name})
+        return status["next_offset"] - status["first_offset"]
+
+    for _ in range(2):
+        Pub(name, retention_count=12_002).put_many(range(6_000))
+    assert retained_after_publish() == 12_001
+    assert retained_after_publish(retention_age_ms=3_600_000) == 12_002
+    assert retained_after_publish(retention_bytes=2**26) == 12_002
+    assert retained_after_publish(retention_count=10_000) == 10_000
+
+
+@pytest.mark.parametrize("route", ["queue/configure", "queue/put"])
+def test_http_cannot_set_a_delivery_limit_that_drops_jobs(gateway, name, route):
+    body = {"name": name, "deliveries_max": 1} | (
+        {"value": 1} if route == "queue/put" else {"group_limit": 1}
+    )
+    reply = gateway.post(route, body)
+    assert (reply.error, "deliveries_max" in reply.body["message"]) == ((400, "bad_request", "no"), True)

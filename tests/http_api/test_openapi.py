@@ -17,6 +17,7 @@ from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse
 from raftcoord.http_api.openapi import document, document_text
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.http_api.routes.locks import LockAcquire
+from raftcoord.http_api.routes.topics import TopicPublish
 from raftcoord.http_api.routes.variables import VariableSet
 from tests.compatibility.release_records import is_accepted, read_interface
 
@@ -202,3 +203,10 @@ def test_lease_and_idempotency_key_encodings_are_stable_across_releases():
         b'{"value": {"y": 2, "x": 1}, "name": "a"}',
     )
     assert nonce(VariableSet, ordered) == nonce(VariableSet, reordered)
+    for limits, expected in (
+        ((), "7430a5d2e331c57809e9099ec2a3c217"),
+        ((10_000, 2**26, 0), "7430a5d2e331c57809e9099ec2a3c217"),
+        ((5, None, 0), "859154771ea1f327b601af5f07f57e4d"),
+    ):
+        given = dict(zip(("retention_count", "retention_bytes", "retention_age_ms"), limits, strict=False))
+        assert nonce(TopicPublish, json.dumps({"name": "a", "value": 1, **given}).encode()) == expected
