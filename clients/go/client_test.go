@@ -118,6 +118,15 @@ func TestSubscribeReportsOffsetsAndMissedMessages(t *testing.T) {
 	}
 }
 
+func TestLargeIntegersKeepTheirDigits(t *testing.T) {
+	ctx, client := setup(t)
+	must(client.Set(ctx, "v", object{"id": int64(1234567890123456789)}))
+	var decoded any
+	succeeds(t, must(client.Get(ctx, "v")).Value.Decode(&decoded))
+	must(client.Set(ctx, "v", decoded))
+	equal(t, must(client.Get(ctx, "v")).Value.String(), `{"id":1234567890123456789}`)
+}
+
 func TestRateLimit(t *testing.T) {
 	ctx, client := setup(t)
 	limit := NewRateLimit(client, "r", 2, 24*time.Hour)

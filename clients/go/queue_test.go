@@ -3,7 +3,9 @@ package raftcoord
 import (
 	"context"
 	"errors"
+	"log"
 	"net/http"
+	"os"
 	"strings"
 	"sync"
 	"testing"
@@ -46,6 +48,36 @@ func TestWorkNacksWithTheReasonAndThenAcks(t *testing.T) {
 		}))
 		equal(t, must(queue.Size(background)), 0)
 	}
+}
+
+func TestWorkLogsAndNacksAPanic(t *testing.T) {
+	background, client := setup(t)
+	ctx, stop := context.WithCancel(background)
+	defer stop()
+	var logged strings.Builder
+	client.config.Logger = log.New(&logged, "", 0)
+	queue := NewQueue(client, "q", longTTL)
+	succeeds(t, queue.Put(ctx, 1))
+	var reasons []string
+	succeeds(t, queue.Work(ctx, func(_ context.Context, job *Job) error {
+		if job.LastFailure != nil {
+			reasons = append(reasons, job.LastFailure.Message)
+		}
+		switch job.Deliveries {
+		case 1:
+			panic("broken")
+		case 2:
+			panic(nil)
+		case 3:
+			return (*os.PathError)(nil)
+		}
+		stop()
+		return nil
+	}))
+	equal(t, len(reasons), 3)
+	equal(t, []any{reasons[0], strings.HasPrefix(reasons[1], "panic: ")}, []any{"panic: broken", true})
+	equal(t, strings.Contains(logged.String(), "queue_test.go"), true)
+	equal(t, must(queue.Size(background)), 0)
 }
 
 func TestWorkDoesNotAckAJobThatItsHandlerFailedToRequeue(t *testing.T) {
