@@ -60,7 +60,7 @@ export class Topic<T> {
 export function publishFields(message: { name: string; value: unknown } & Retention): Body {
   const limit = message.retentionCount ?? message.retentionBytes ?? message.retentionAgeMs;
   if (limit === undefined) return { ...toFields(message), keep_retention: true };
-  // Null keeps a limit, whereas the gateway resets an omitted limit to its default.
+  // Null keeps a limit, whereas a gateway of 0.16.0 resets an omitted limit to its default.
   const { retentionCount = null, retentionBytes = null, retentionAgeMs = null } = message;
   return toFields({ ...message, retentionCount, retentionBytes, retentionAgeMs });
 }

@@ -8,7 +8,7 @@ export interface Transaction {
   /** The revisions that variables must have, where 0 means unset. Otherwise the call throws `conflict`. */
   conditions?: { name: string; revision: number }[];
   set?: ({ name: string; value: unknown } & SetOptions)[];
-  add?: ({ name: string; delta: number } & SetOptions)[];
+  add?: ({ name: string; delta: number | bigint } & SetOptions)[];
   delete?: { name: string }[];
   put?: ({ name: string; value: unknown } & PutOptions)[];
   publish?: ({ name: string; value: unknown } & Retention)[];

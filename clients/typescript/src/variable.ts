@@ -53,7 +53,7 @@ export class Variable<T> {
   }
 
   /** Adds to the number, and returns the sum. `ttlMs` applies only if the variable was unset. */
-  async add(delta = 1, options: SetOptions & Abortable = {}): Promise<number> {
+  async add(delta: number | bigint = 1, options: SetOptions & Abortable = {}): Promise<number> {
     return (await this.#write<{ value: number }>("variable/add", { delta }, options)).value;
   }
 
