@@ -21,7 +21,7 @@ class SerialRunner:
         self._generation = forking.current_generation()
         self._for_thread = green.native_queue()  # None stops the thread
         self._thread: threading.Thread | None = None
-        self._is_stopped = False
+        self.is_stopped = False
         self._for_greenlet: deque[Callable[[], object]] = deque()
         self._has_greenlet = False
 
@@ -36,14 +36,14 @@ class SerialRunner:
             green.notify(self._start_greenlet)
             return
         self._for_thread.put(function)
-        if self._thread is None and not self._is_stopped:
+        if self._thread is None and not self.is_stopped:
             thread = green.native_thread(self._run_in_thread, self._thread_name)
             thread.start()
             self._thread = thread
 
     def stop(self) -> None:
         """End the thread once it has run the functions that were scheduled so far."""
-        self._is_stopped = True
+        self.is_stopped = True
         self._for_thread.put(None)
 
     def finish(self, timeout_s: float) -> None:

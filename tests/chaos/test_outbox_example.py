@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -49,6 +50,9 @@ def run_shop(chaos: Any, outbox: dict[str, Any], file: Path) -> list[int]:
 
         return run
 
+    def consume(db: sqlite3.Connection, jobs: Queue[Any]) -> None:
+        outbox["consume"](lambda: sqlite3.connect(file), jobs)
+
     def shop() -> None:
         with connect() as db:
             for number in sorted({*COMMITTED, ROLLED_BACK} - {*column(db, "SELECT number FROM orders")}):
@@ -66,7 +70,7 @@ def run_shop(chaos: Any, outbox: dict[str, Any], file: Path) -> list[int]:
 
     with connect() as db:
         db.executescript(outbox["SCHEMA"])
-    chaos.run(shop, process(outbox["relay"]), process(outbox["consume"]), until=is_drained)
+    chaos.run(shop, process(outbox["relay"]), process(consume), until=is_drained)
     with connect() as db:
         return column(db, "SELECT number FROM shipments")
 
@@ -103,3 +107,19 @@ def test_outbox_example_needs_ids_that_are_never_reused(
                 outbox["place_order"](db, number)
             outbox["relay"](db, jobs)
     assert jobs.qsize() == delivered
+
+
+def test_outbox_example_commits_every_job_that_its_threads_acknowledge(
+    raftcoord_client: Client, tmp_path: Path
+) -> None:
+    def connect() -> sqlite3.Connection:
+        threads.append(threading.get_ident())
+        return sqlite3.connect(tmp_path / "shop.db", timeout=60, check_same_thread=False)
+
+    outbox, jobs, threads = load(), Queue("shipping"), []
+    with contextlib.closing(connect()) as db:
+        db.executescript(outbox["SCHEMA"])
+        jobs.put_many((str(number), number) for number in range(200))
+        outbox["consume"](connect, jobs, concurrency=8, timeout=0)
+        assert (column(db, "SELECT number FROM shipments"), jobs.unfinished()) == (list(range(200)), 0)
+    assert len(set(threads)) == len(threads) > 2
