@@ -43,7 +43,11 @@ def reference_check_puts(kind, puts):
         ):
             return error
         options = options if put.options is None else options.with_defaults(admission.as_map(put.options))
-        if dedup_result := (Code.OK, 0) if put.key in keys else admission.check_key(queue, put):
+        if (
+            dedup_result := (Code.OK, 0)
+            if put.key in keys
+            else admission.check_key(queue, put, kind.context.version)
+        ):
             if dedup_result[0] != Code.OK:
                 return dedup_result
             continue
