@@ -1,18 +1,17 @@
-"""Typed variables that old and new code share: comparisons by value, and the warning about erased fields."""
+"""Typed variables that old and new code share: comparisons by value, and the fields that old code keeps."""
 
 import enum
 import math
 import threading
 import uuid
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Generic, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import msgspec
 import pydantic
 import pytest
 
-from raftcoord import UNSET, Conflict, Variable, aio
-from raftcoord.client import typed_values
+from raftcoord import UNSET, Conflict, Variable, WrongType, aio
 from tests.integration.both_apis import both_apis, done, play
 
 
@@ -25,17 +24,6 @@ class Old:
 class New:
     rate: float
     note: str = field(default="", compare=False)
-
-
-@pytest.fixture(autouse=True)
-def nothing_reported_yet(monkeypatch):
-    monkeypatch.setattr(typed_values, "_reported", set())
-
-
-def erased(caplog):
-    return [
-        (each.args[1].rpartition(".")[2], each.args[2]) for each in caplog.records if "erased" in each.msg
-    ]
 
 
 async def compare_and_set(variable, expected, value):
@@ -134,36 +122,79 @@ def test_untyped_or_successful_comparison_takes_one_request(cluster, monkeypatch
     play(cluster, aio, scenario)
 
 
-@both_apis
-def test_erased_field_is_logged_once_per_type_and_field(cluster, api, caplog):
-    async def scenario(client):
-        async def holding(**fields):
-            plain = api.Variable(client=client)
-            await done(plain.set({"rate": 1, **fields}))
-            return api.Variable(plain.name, client, type=Old)
+async def by_update(variable, change):
+    await done(variable.update(change))
 
-        old = await holding(kept="secret")
-        assert not await done(old.compare_and_set(Old(2), Old(3)))
-        with pytest.raises(TypeError):
-            await done(old.update(lambda value: "not written"))
-        await done(old.update(lambda value: UNSET))
-        assert erased(caplog) == []
-        for name in "aab":
-            old = await holding(**{name: "secret"})
-            assert await done(old.update(lambda value: replace(value, rate=2), default=Old(0))) == Old(2)
-            assert await done(api.Variable(old.name, client).get()) == {"rate": 2}
-        assert await done((await holding(c="secret")).compare_and_set(Old(1), Old(2)))
-        assert await require(await holding(d="secret"), Old(1), Old(2))
-        old = await holding(kept="secret")
-        await done(client.transact(lambda tx: tx.require(old, Old(1))))
-        with pytest.raises(Conflict):
-            await done(
-                client.transact(lambda tx: [tx.set(old, Old(3)), *(tx.require(old, Old(n)) for n in (1, 2))])
-            )
+
+async def by_value(variable, change):
+    seen = await done(variable.get())
+    assert await compare_and_set(variable, seen, change(seen))
+
+
+async def by_revision(variable, change):
+    seen, revision = await done(variable.get_versioned())
+    assert not await done(variable.compare_and_set(value=change(seen), revision=revision - 1))
+    assert await done(variable.compare_and_set(value=change(seen), revision=revision))
+
+
+async def by_require(variable, change):
+    seen = await done(variable.get())
+    assert await require(variable, seen, change(seen))
+
+
+async def by_transaction(variable, change):
+    async def in_asyncio(tx):
+        tx.set(variable, change(await tx.get(variable)))
+
+    def in_thread(tx):
+        tx.set(variable, change(tx.get(variable)))
+
+    await done(variable.client.transact(in_asyncio if isinstance(variable, aio.Variable) else in_thread))
+
+
+@both_apis
+@pytest.mark.parametrize("write", [by_update, by_value, by_revision, by_require, by_transaction])
+def test_read_modify_write_keeps_unknown_fields_or_changes_nothing(cluster, api, write):
+    async def scenario(client):
+        plain = api.Variable(client=client)
+        await done(plain.set({"rate": 1, "note": "x"}))
+        await write(api.Variable(plain.name, client, type=Old), lambda old: replace(old, rate=2))
+        assert await done(plain.get()) == {"rate": 2, "note": "x"}
+
+        differing = [{"rate": 1, "note": "x"}, {"rate": 2, "note": "y"}]
+        await done(plain.set(differing))
+        with pytest.raises(WrongType, match="call `set`"):
+            await write(api.Variable(plain.name, client, type=list[Old]), lambda old: [old[0], Old(3)])
+        assert await done(plain.get()) == differing
 
     play(cluster, api, scenario)
-    assert erased(caplog) == [("Old", "a"), ("Old", "b"), ("Old", "c"), ("Old", "d")]
-    assert "secret" not in caplog.text
+
+
+def test_write_that_is_not_computed_from_the_value_drops_unknown_fields(client):
+    plain = Variable(client=client)
+    old = Variable(plain.name, client, type=Old)
+    for write in (
+        lambda: old.set(Old(2)),
+        lambda: client.transact(lambda tx: tx.set(old, Old(2))),
+        lambda: client.transact(lambda tx: [tx.get(old), tx.delete(old), tx.set(old, Old(2))]),
+        lambda: client.transact(lambda tx: [tx.require(old, Old(1)), tx.delete(old), tx.set(old, Old(2))]),
+    ):
+        plain.set(NEWER)
+        write()
+        assert plain.get() == {"rate": 2}
+
+
+def test_transaction_keeps_the_fields_of_its_own_earlier_write(client):
+    plain = Variable(client=client)
+    old, new = (Variable(plain.name, client, type=kind) for kind in (Old, New))
+    plain.set(NEWER)
+
+    def change(tx):
+        tx.set(new, replace(tx.get(new), note="y"))
+        tx.set(old, replace(tx.get(old), rate=2))
+        return tx.get(plain)
+
+    assert client.transact(change) == plain.get() == {"rate": 2, "note": "y"}
 
 
 class Color(enum.Enum):
@@ -213,37 +244,103 @@ class Pruned:
         self.by_user = {user: count for user, count in self.by_user.items() if count}
 
 
+class Pair(NamedTuple):
+    first: Old
+    second: Old
+
+
+class Other(msgspec.Struct, tag=True):
+    pass
+
+
+class Renamed(pydantic.BaseModel):
+    rate: int
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def accept_former_name(cls, data):
+        return {**data, "rate": data["speed"]} if "speed" in data else data
+
+
+@dataclass
+class Team:
+    name: str
+    members: list[Old]
+
+
 NEWER = {"rate": 1, "note": "x"}
+USER = str(uuid.UUID(int=1))
+
+
+def rewritten(client, kind, stored, change):
+    plain = Variable(client=client)
+    plain.set(stored)
+    typed = Variable(plain.name, client, type=kind)
+    assert typed.update(change) == typed.get()
+    return plain.get()
 
 
 @pytest.mark.parametrize(
-    ("kind", "stored", "lost"),
+    ("kind", "stored"),
     [
-        (New, {"rate": 1}, []),
-        (list[tuple[int, Old]], [(1, NEWER)], [("Old", "note")]),
-        (dict[Color, Old], {"red": NEWER}, [("Old", "note")]),
-        (Limits, NEWER, [("Limits", "note")]),
-        (Postponed, NEWER, [("Postponed", "note")]),
-        (list[Postponed], [{"rate": 1}, NEWER], [("Postponed", "note")]),
-        (Boxed[int], NEWER, [("Boxed", "note")]),
-        (tuple[Postponed, Pruned], ({"rate": 1}, {"by_user": {"anna": 0}}), []),
-        (Tagged, {"type": "Tagged", "rateMax": 1, "note": "x"}, [("Tagged", "note")]),
-        (Row, ["Row", NEWER, "x"], [("Row", 1), ("Old", "note")]),
-        (Model, {"by_user": {str(uuid.UUID(int=1)): {"rate": 1}}, "note": "x"}, [("Model", "note")]),
-        (pydantic.RootModel[list[Old]], [NEWER], [("Old", "note")]),
-        (Open, NEWER, []),
-        (Pruned, {"by_user": {"anna": 0, "ben": 1}}, []),
+        (list[tuple[int, Old]], [(1, NEWER)]),
+        (dict[Color, Old], {"red": NEWER}),
+        (Limits, NEWER),
+        (Postponed, NEWER),
+        (list[Postponed], [{"rate": 1}, NEWER]),
+        (Boxed[int], NEWER),
+        (Tagged, {"type": "Tagged", "rateMax": 1, "note": "x"}),
+        (Row, ["Row", NEWER, "x"]),
+        (Model, {"by_user": {USER: {"rate": 1}}, "note": "x"}),
+        (pydantic.RootModel[list[Old]], [NEWER]),
+        (Open, NEWER),
+        (Pair, (NEWER, {"rate": 1, "note": "y"})),
+        (list[Old], [NEWER, {"rate": 1, "note": "y"}]),
     ],
 )
-def test_update_reports_exactly_the_fields_that_the_type_lacks(client, caplog, kind, stored, lost):
-    plain = Variable(client=client)
-    plain.set(stored)
-    Variable(plain.name, client, type=kind).update(lambda value: value)
-    assert erased(caplog) == lost
+def test_unchanged_value_is_stored_unchanged(client, kind, stored):
+    assert rewritten(client, kind, stored, lambda value: value) == stored
 
 
-def test_erased_field_warnings_are_bounded(client, caplog):
-    plain = Variable(client=client)
-    plain.set({"rate": 1} | {f"field{number}": 0 for number in range(300)})
-    Variable(plain.name, client, type=Old).update(lambda value: value)
-    assert len(erased(caplog)) == 256
+def noted(rate, note):
+    return {"rate": rate, "note": note}
+
+
+A, B = noted(1, "a"), noted(2, "b")
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "new", "expected"),
+    [
+        (New, {"rate": 1}, New(2), noted(2, "")),
+        (Old | str, A, "text", "text"),
+        (
+            dict[str, Old],
+            {"a": A, "b": B},
+            {"b": Old(3), "c": Old(1)},
+            {"b": noted(3, "b"), "c": {"rate": 1}},
+        ),
+        (Postponed, {**A, "burst": 5}, {"rate": 2}, noted(2, "a")),
+        (Pruned, {"by_user": {"anna": 0, "ben": 1}}, Pruned({"ben": 2}), {"by_user": {"ben": 2}}),
+        (Tagged | Other, {"type": "Tagged", "rateMax": 1, "note": "x"}, Other(), {"type": "Other"}),
+        (Row, ["Row", A, "x"], Row(Old(2)), ["Row", noted(2, "a"), "x"]),
+        (Pair, (A, B), Pair(Old(3), Old(4)), (noted(3, "a"), noted(4, "b"))),
+        (Renamed, {"speed": 1, "note": "a"}, Renamed(rate=2), noted(2, "a")),
+        (list[Old], [A, B], [Old(2), Old(3), Old(1)], [B, {"rate": 3}, A]),
+        (list[Old], [A, B], [Old(2)], [B]),
+        (list[Old], [A, noted(2, "a")], [Old(3), Old(4)], [noted(3, "a"), noted(4, "a")]),
+        (
+            list[Team],
+            [{"name": "red", "members": [A, B]}],
+            [Team("blue", [Old(1), Old(2)])],
+            [{"name": "blue", "members": [A, B]}],
+        ),
+    ],
+)
+def test_unknown_fields_stay_with_their_record(client, kind, stored, new, expected):
+    assert rewritten(client, kind, stored, lambda _: new) == expected
+
+
+def test_removing_one_of_two_elements_that_differ_only_in_unknown_fields_is_refused(client):
+    with pytest.raises(WrongType):
+        rewritten(client, list[Old], [A, noted(1, "b")], lambda old: old[1:])

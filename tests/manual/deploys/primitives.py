@@ -298,20 +298,21 @@ async def field_with_default(app, is_safe=True):
             while not await counter.compare_and_set(seen := await counter.get(), increment(seen)):
                 assert await counter.get() != seen
             await counter.update(increment)
+            if not is_safe:
+                await counter.set(await counter.get())
 
         return {"producer": producer(kind, type=kind), "worker": worker(work, type=kind)}
 
     await aio.Variable("counter", app.client, type=Job).set(Job(0))
     counter = aio.Variable("counter", app.client, type=OptionalJob)
     await app.deploy(**release(Job))
-    if is_safe:
-        await app.deploy(**release(OptionalJob))
     await counter.update(lambda count: replace(count, urgent=True))
     await asyncio.sleep(3 * STEP_S)
     assert (await counter.get()).urgent, "the field was erased"
+    await app.deploy(**release(OptionalJob))
     await app.deploy(**release(Job))
     await app.finish()
-    assert await counter.get() == OptionalJob(2 * len(app.sent), urgent=False)
+    assert await counter.get() == OptionalJob(2 * len(app.sent), urgent=True)
 
 
 @in_virtual_time

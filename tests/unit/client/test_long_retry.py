@@ -51,18 +51,19 @@ def test_warning_needs_many_conflicts_and_a_long_time(
 
 
 @pytest.mark.parametrize("how", ["commits", "raises", "update"])
-async def test_function_that_changes_what_it_read_is_named_and_still_retried(
+async def test_function_that_changes_what_it_read_through_another_client_is_named_and_still_retried(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     async with (
         serving(tmp_path) as server,
         aio.Client(server.config.listen, **on_jumping_time({"set_as_default": False})) as client,
+        aio.Client(server.config.listen, **on_jumping_time({"set_as_default": False})) as other,
     ):
         charged = aio.Variable("charged", client)
 
         async def charge(before: int) -> int:
             if before < 40:
-                await client.transact(lambda inner: inner.add(charged, 1))
+                await aio.Variable("charged", other).add(1)
                 await let_pass(1)
             return before
 
@@ -84,12 +85,16 @@ def test_blocking_calls_warn_too(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     monkeypatch.setattr(deadline, "LONG_RETRY_S", 0)
-    with raftcoord.LocalCluster(1) as cluster, raftcoord.Client(cluster, set_as_default=False) as client:
+    with (
+        raftcoord.LocalCluster(1) as cluster,
+        raftcoord.Client(cluster, set_as_default=False) as client,
+        raftcoord.Client(cluster, set_as_default=False) as other,
+    ):
         charged = raftcoord.Variable("charged", client)
 
         def charge(before: int) -> int:
             if before < 40:
-                charged.add(1)
+                raftcoord.Variable("charged", other).add(1)
             return before
 
         def place_order(transaction: raftcoord.Transaction) -> None:

@@ -171,4 +171,5 @@ def test_validator_runs_once_although_a_later_item_has_a_json_form() -> None:
 @pytest.mark.parametrize("key", [1, "1"], ids=repr)
 def test_unknown_field_is_found_under_a_number_key(key: object) -> None:
     blob = pack_value({key: {"at": NOON, "room": 2}})
-    assert TypedCodec(dict[int, Slot], "x").unpack_with_unknown(blob) == ({1: Slot(NOON)}, [(Slot, "room")])
+    codec = TypedCodec(dict[int, Slot], "x")
+    assert codec.keep_unknown(blob, codec.pack({1: Slot(NOON)})) == pack_value({1: {"at": NOON, "room": 2}})
