@@ -69,7 +69,7 @@ def consumer() -> None:
 
 
 def failing_jobs() -> None:
-    for claim in Queue("jobs", deliveries_max=1).claims():
+    for claim in Queue("jobs", deliveries_max=1, dead_letter=False).claims():
         with contextlib.suppress(Exception), claim:
             claim.value.misspelled()
 

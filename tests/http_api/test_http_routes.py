@@ -328,7 +328,7 @@ def test_openapi_example_of_each_route_works_and_matches_schema(gateway, route):
 
 
 def test_http_claim_return_keeps_queue_position_and_delivery_count(gateway, second_gateway, client, name):
-    queue = Queue(name, deliveries_max=1)
+    queue = Queue(name, deliveries_max=1, dead_letter=False)
     queue.put_many(["first", "second"])
     for _ in range(2):
         claim = gateway.ok("queue/claim", {"name": name})

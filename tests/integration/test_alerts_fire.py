@@ -66,7 +66,7 @@ def test_prometheus_alerts_for_failing_jobs_but_not_for_a_finished_batch_or_a_de
         Monitored(tmp_path, script=str(script), metrics_queues="batch,deploy,failing,jobs") as site,
         Client(site.address, session_ttl=60, set_as_default=False) as client,
     ):
-        batch = Queue("batch", client=client, deliveries_max=2, retry_delay="1s")
+        batch = Queue("batch", client=client, deliveries_max=2, dead_letter=False, retry_delay="1s")
         batch.put_many(range(20))
         with batch.claim_many(20) as claims:
             for claim in claims:
@@ -74,14 +74,18 @@ def test_prometheus_alerts_for_failing_jobs_but_not_for_a_finished_batch_or_a_de
         for _ in range(5):
             batch.claim().nack()
 
-        Queue("deploy", client=client, deliveries_max=5, retry_delay="1h").put_many(range(10))
+        Queue("deploy", client=client, deliveries_max=5, dead_letter=False, retry_delay="1h").put_many(
+            range(10)
+        )
         command = [sys.executable, "-c", WORKER, site.address]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
             assert worker.stdout.readline() == b"10\n"
             worker.terminate()
             assert worker.wait() == 0
 
-        failing = Queue("failing", client=client, deliveries_max=1)  # last, so the others would alert first
+        failing = Queue(
+            "failing", client=client, deliveries_max=1, dead_letter=False
+        )  # last, so the others would alert first
         failing.put_many(range(5))
         for _ in range(5):
             failing.claim().nack()

@@ -190,7 +190,7 @@ def test_celery_large_body_of_a_dead_letter_stays_for_over_a_week(connection, st
 def test_celery_dead_letter_exchange_and_delivery_limit_are_independent(
     cluster, store, option, deliveries_max
 ):
-    orders(store).configure(deliveries_max=3)
+    orders(store).configure(deliveries_max=3, dead_letter=False)
     with connected(cluster.address, store.namespace, deliveries_max=option) as connection:
         for arguments in (DEAD_LETTER_EXCHANGE, {}):  # the second worker has the previous configuration
             send(connection)

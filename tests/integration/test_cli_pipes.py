@@ -58,7 +58,7 @@ def test_cli_queue_get_count_requeues_whole_batch_on_broken_pipe(
 def test_cli_queue_get_requeues_item_uncounted_on_stdout_write_error(
     cluster: LocalCluster, client: Client
 ) -> None:
-    jobs = Queue("full disk", client=client, deliveries_max=1)
+    jobs = Queue("full disk", client=client, deliveries_max=1, dead_letter=False)
     jobs.put("item")
     with (
         open("/dev/full", "w") as full,

@@ -78,7 +78,7 @@ def test_pause_and_resume_are_idempotent_and_shown(cli, client):
 
 
 def test_take_back_says_when_item_is_dropped_or_claim_has_ended(cli, client):
-    jobs = Queue("once", client=client, deliveries_max=1)
+    jobs = Queue("once", client=client, deliveries_max=1, dead_letter=False)
     jobs.put("item")
     fence = jobs.claim().fence
     assert "end it and drop its item" in cli("queue", "status", "once").out

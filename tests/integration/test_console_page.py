@@ -220,7 +220,7 @@ def test_web_ui_lists_queue_items_and_dead_letters(
 def test_web_ui_shows_a_queue_as_failing_until_a_job_succeeds(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
-    jobs = Queue("doomed", client=client, deliveries_max=1)
+    jobs = Queue("doomed", client=client, deliveries_max=1, dead_letter=False)
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
         show_view(browser, "Queues")

@@ -74,7 +74,7 @@ class Cell:
         self.scraped_at = time.monotonic()
         self.queue = Queue(QUEUE, client=client)
         self.queue.delete()
-        self.queue.configure(deliveries_max=5, retry_delay=0)
+        self.queue.configure(deliveries_max=5, dead_letter=False, retry_delay=0)
         self.queue.pause()
         directory.mkdir()
         self.start_worker()

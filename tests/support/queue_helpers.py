@@ -30,6 +30,7 @@ async def filled(count, version=THIS_RELEASE.max_version, value=lambda number: n
         async with aio.Client(
             peer.address, set_as_default=False, runtime=Runtime(clock=LoopClock())
         ) as client:
+            options = {"dead_letter": False, **options}
             await aio.Queue("jobs", client=client, **options).put_many(map(value, range(count)))
             yield peer, aio.Queue("jobs", client=client)
 

@@ -60,6 +60,7 @@ class Rig:
         return self.api.Queue("jobs", client=self.client(**options))
 
     async def fill(self, count, **options):
+        options = {"dead_letter": False, **options}
         await aio.Queue("jobs", client=self.jobs.client, **options).put_many(range(count))
 
     async def call(self, method, *arguments):

@@ -43,6 +43,7 @@ async def semaphore_limit(app, is_safe=True):
 async def queue_options(app, is_safe=True):
     old = {"maxsize": 50, "retry_delay": 1, "deliveries_max": 2, "unused_ttl": 100, "time_limit": 10}
     new = {name: 2 * value for name, value in old.items()}
+    old["dead_letter"] = new["dead_letter"] = "failed"
 
     async def fail_once(process, claim):
         return claim.deliveries > 1

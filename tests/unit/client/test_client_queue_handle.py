@@ -102,12 +102,12 @@ async def test_queue_options_are_enforced_once_per_client_not_per_handle(
 @connected()
 async def test_queue_handle_sends_updated_options_after_configure(peer: Peer, client: aio.Client) -> None:
     queue = aio.Queue("q", 3, client)
-    await queue.configure(9, deliveries_max=2)
+    await queue.configure(9, retry_delay=2)
     await queue.put(1)
     assert queue.maxsize == 9
     assert peer.asked() == [
-        queues.Configure(Q, Options(9, None, 2)),
-        queues.Put(Q, [b"\x01"], Options(9, None, 2, yields=True)),
+        queues.Configure(Q, Options(9, 2000)),
+        queues.Put(Q, [b"\x01"], Options(9, 2000, yields=True)),
     ]
 
 
@@ -223,7 +223,7 @@ async def test_claim_loop_continues_in_next_session(peer: Peer, client: aio.Clie
 @connected(answers=scripted({queues.Claim: lambda r: answer(r, Code.CONFLICT, ["deliveries_max", 0])}))
 async def test_claim_rejects_dead_letter_queue_without_deliveries_max(client: aio.Client) -> None:
     queue = aio.Queue("q", client=client, dead_letter="dead")
-    with pytest.raises(InconsistentOptions, match="pass both, for example deliveries_max=5"):
+    with pytest.raises(InconsistentOptions, match="raftcoord upgrade`, or pass a limit"):
         await queue.claim()
 
 

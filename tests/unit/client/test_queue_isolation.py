@@ -71,7 +71,7 @@ async def test_delivery_limit_is_read_once_for_each_run_of_suspects(consume):
 @pytest.mark.parametrize(("deliveries_max", "count"), [(0, 3), (3, 1)])
 async def test_isolation_needs_a_delivery_limit(deliveries_max, count):
     async with filled(3) as (_, jobs):
-        jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=deliveries_max)
+        jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=deliveries_max, dead_letter=False)
         await fail_once(jobs, [0, 1, 2])
         async with await aio.QueueGroup(["other", jobs], jobs.client).claim_many(3) as claims:
             assert len(claims) == count
@@ -128,7 +128,9 @@ async def test_retrying_through_new_handles_takes_few_requests(failures, batches
 async def test_suspects_shrink_only_the_batches_of_the_latest_queues_that_had_them(monkeypatch):
     monkeypatch.setattr("raftcoord.objects.queue.client.batch.ISOLATING_QUEUES_MAX", 2)
     async with filled(0) as (_, jobs):
-        handles = [aio.Queue(name, client=jobs.client, deliveries_max=3) for name in "abcd"]
+        handles = [
+            aio.Queue(name, client=jobs.client, deliveries_max=3, dead_letter=False) for name in "abcd"
+        ]
         for queue in handles:
             await queue.put_many(range(4))
         for queue in handles[:3]:
@@ -139,7 +141,9 @@ async def test_suspects_shrink_only_the_batches_of_the_latest_queues_that_had_th
 
 async def test_each_queue_of_a_group_has_its_own_delivery_limit():
     async with filled(2, deliveries_max=5) as (peer, jobs):
-        await (strict := aio.Queue("strict", client=jobs.client, deliveries_max=3)).put("suspect")
+        await (strict := aio.Queue("strict", client=jobs.client, deliveries_max=3, dead_letter=False)).put(
+            "suspect"
+        )
         await fail_once(jobs, [0, 1])
         await fail_once(strict, [0])
         async with await aio.QueueGroup(["jobs", "strict"], jobs.client).claim_many(3) as claims:
@@ -208,7 +212,7 @@ async def hangs(claims):
 )
 async def test_item_that_failed_on_its_own_is_batched_again(fail, count):
     async with filled(3) as (_, jobs):
-        jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=3, retry_delay=0)
+        jobs = aio.Queue("jobs", client=jobs.client, deliveries_max=3, dead_letter=False, retry_delay=0)
         with contextlib.suppress(KeyError, ExceptionGroup):
             await fail(await jobs.claim_many(3))
         async with await jobs.claim_many(3) as claims:

@@ -20,7 +20,9 @@ def connect(addresses, **options):
 @contextlib.asynccontextmanager
 async def queue_in(directory, deliveries_max, **options):
     async with serving(directory) as server, connect(server.config.listen, **options) as client:
-        yield aio.Queue("jobs", client=client, deliveries_max=deliveries_max, retry_delay="1h")
+        yield aio.Queue(
+            "jobs", client=client, deliveries_max=deliveries_max, dead_letter=False, retry_delay="1h"
+        )
 
 
 def raising(kind):

@@ -72,7 +72,9 @@ ARGUMENTS: dict[str, Argument] = {
     "count of a latch": Argument(lambda count: aio.Latch(count, "n", client()), 1, COUNT_MAX),
     "maxsize": Argument(lambda size: aio.Queue("n", size, client()), 0, MAXSIZE_MAX),
     "deliveries_max": Argument(
-        lambda count: aio.Queue("n", client=client(), deliveries_max=count), 0, DELIVERIES_MAX
+        lambda count: aio.Queue("n", client=client(), deliveries_max=count, dead_letter=False),
+        0,
+        DELIVERIES_MAX,
     ),
     "batch": Argument(item_count, 1, BATCH_ITEMS_MAX),
     "names of a multilock": Argument(

@@ -67,7 +67,7 @@ async def claim_from_group(name):
 
 
 async def configured_queue(name, ttl=None):
-    await put_and_claim(name, deliveries_max=5, unused_ttl=ttl)
+    await put_and_claim(name, deliveries_max=5, dead_letter=False, unused_ttl=ttl)
 
 
 async def unread_reply(name, ttl=None):
@@ -156,7 +156,7 @@ def delete_variable(name):
 
 
 def close_queue(name):
-    return aio.Queue(name).close()
+    return aio.Queue(name).delete()
 
 
 def close_shared_queues(name):
@@ -180,7 +180,7 @@ LOOPS = [
     Loop("Queue", dead_letter, "Dead letter", close_shared_queues),
     Loop("Queue", once, "Deduplication key", close_shared_queues),
     Loop("Pub Sub", topic, "Topic", lambda name: aio.Pub(name).delete()),
-    Loop("Semaphore", semaphore, "Semaphore", lambda name: aio.Semaphore(name=name).close()),
+    Loop("Semaphore", semaphore, "Semaphore", lambda name: aio.Semaphore(name=name).delete()),
     Loop("Event", event, "Event", lambda name: aio.Event(name).clear()),
     Loop("Latch", latch, "Latch", lambda name: aio.Latch(1, name).delete()),
     Loop("Barrier", barrier),
