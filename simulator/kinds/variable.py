@@ -13,6 +13,7 @@ from raftcoord.objects.variable import operations as ops
 from raftcoord.protocol.errors import BadRequest, Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value, unpack_value
+from raftcoord.protocol.versions import KEPT_OWNER_SINCE
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
 from simulator.caller import Caller, step_timeout_s
@@ -93,6 +94,13 @@ class Variables(ObjectKind):
         self.table[name] = Variable(value, Number(), deadline_ms)
         return self.table[name].revision
 
+    def _replace_value(self, name: bytes, value: bytes) -> Number:
+        """Write a value that keeps the lifetime. It does not outlive an owner that has no session left."""
+        variable = self.table[name] = replace(self.table[name], value=value, revision=Number())
+        if variable.owner is not None and variable.owner not in self.store.sessions | self.store.ending:
+            del self.table[name]
+        return variable.revision
+
     def _deadline_ms(self, ttl_ms: int) -> int | None:
         return self.store.now_ms + ttl_ms if ttl_ms else None
 
@@ -112,8 +120,12 @@ class Variables(ObjectKind):
         return current.value == condition or self._equal(current.value, condition)
 
     def do_compare_and_set(
-        self, session_id: int, sequence: int, operation: ops.CompareAndSet
+        self, session_id: int, sequence: int, operation: ops.CompareAndSet | ops.Update
     ) -> OperationResult:
+        if isinstance(operation, ops.Update):
+            if self.matches(operation.name, operation.revision):
+                return Code.OK, self._replace_value(operation.name, operation.value)
+            return Code.CONFLICT, self.state(operation.name)
         holds = self.matches(operation.name, operation.condition)
         if holds:
             deadline_ms = self._deadline_ms(operation.ttl_ms)
@@ -150,6 +162,8 @@ class Variables(ObjectKind):
             total = pack_value(math.nan if math.isnan(number) else number)
         except ValueError:
             return Code.OVERFLOW, None
+        if current is not None and self.store.version >= KEPT_OWNER_SINCE:
+            return Code.OK, [total, self._replace_value(operation.name, total)]
         deadline_ms = self._deadline_ms(operation.ttl_ms) if current is None else current.deadline_ms
         return Code.OK, [total, self._assign(operation.name, total, deadline_ms)]
 
@@ -247,6 +261,22 @@ async def _update(caller: Caller, step: Step, value: str) -> None:
 
     work = _handle(caller, step.name).update(function, step_timeout_s(step), default=0)
     await caller.call(step, "update", step.count, work)
+
+
+async def _update_in_transaction(caller: Caller, step: Step, value: str) -> None:
+    variable = _handle(caller, step.name)
+
+    async def function(transaction: aio.Transaction) -> int:
+        total: int = await transaction.get(variable, 0) + step.count
+        transaction.set(variable, total)
+        return total
+
+    await caller.call(step, "update", step.count, variable.client.transact(function, "4s"))
+
+
+async def _set_ephemeral_count(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).set(step.count, ephemeral=True)
+    await caller.call(step, "set_ephemeral", step.count, work)
 
 
 async def _add_with_ttl(caller: Caller, step: Step, value: str) -> None:
@@ -376,12 +406,15 @@ _THEMES: Final = (
         changes=("touch", "set_touched"),
         reads=("ttl",),
     ),
-    Theme(  # counters that reset when they expire or are taken
+    Theme(  # counters that reset when they expire, lose their owner or are taken
         "limit",
         ("l1", "l2"),
         (
             Call("add_for_a_while", 5, _add_with_ttl, cancelled=True, hold_ms=TTLS_MS),
             Call("update_for_a_while", 2, _update_with_ttl, waits=True, hold_ms=TTLS_MS),
+            Call("set_ephemeral_count", 2, _set_ephemeral_count),
+            Call("update_mortal", 2, _update, waits=True),
+            Call("transact_mortal", 2, _update_in_transaction),
             Call("take_count", 2, _take_count, waits=True),
             Call("get_limit", 3, _get, waits=True),
         ),

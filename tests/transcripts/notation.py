@@ -216,6 +216,8 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue configure": (_configure, _plain),
     "topic publish": (_publish, _plain),
     "variable set_with": (lambda *words: _made(variable.Set, words), _plain),
+    "variable compare_and_set": (lambda *words: _made(variable.CompareAndSet, words), _plain),
+    "variable update": (lambda *words: _made(variable.Update, words), _plain),
     "store list": (_list, _plain),
     "schedule keep": (lambda name, every: schedule.Keep(pack_name(name), _definition(name, every)), _plain),
     "schedule run": (lambda name, every: schedule.Run(pack_name(name), _definition(name, every)), _plain),

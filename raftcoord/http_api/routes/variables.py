@@ -116,7 +116,8 @@ class VariableCompareAndSet(VariableSet):
 class VariableAdd(WriteCall):
     """Add a number to a variable, and return the sum.
 
-    An unset variable counts as 0. `ttl_ms` applies only if the variable was unset.
+    An unset variable counts as 0. `ttl_ms` applies only if the variable was unset. An existing variable
+    keeps its remaining TTL, and stays ephemeral if it is.
     """
 
     path, returns, conflicts = "variable/add", responses.VariableState, ("wrong_type", "overflow")
@@ -155,8 +156,9 @@ class VariableDelete(WriteCall):
 class VariableSetEphemeral(GrantCall):
     """Set a variable that is deleted when its lease ends.
 
-    The next write to the variable detaches it from the lease. To register with the Python `Service` named
-    `web`, set `web/` followed by 32 random lowercase hexadecimal digits to your address.
+    Setting the variable again detaches it from the lease; `variable/add` does not. To register with the
+    Python `Service` named `web`, set `web/` followed by 32 random lowercase hexadecimal digits to your
+    address.
     """
 
     path, kind, conflicts = "variable/set-ephemeral", LeaseKind.VARIABLE, ("cancelled",)

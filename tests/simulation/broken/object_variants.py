@@ -211,6 +211,31 @@ def ttl_outlives_its_value() -> Iterator[None]:
 
 
 @variant
+def update_forgets_ttl() -> Iterator[None]:
+    """A value that is computed from an expiring value never expires."""
+    replace_value = Variables._replace_value
+
+    def broken(self: Any, variable: Any, value: bytes) -> Result:
+        if variable.owner:
+            return replace_value(self, variable, value)
+        return Variables._assign(self, variable.name, value, 0)
+
+    with patched(Variables, _replace_value=broken):
+        yield
+
+
+@variant
+def update_forgets_owner() -> Iterator[None]:
+    """A value that is computed from an ephemeral value outlives the owner's session."""
+
+    def broken(self: Any, variable: Any, value: bytes) -> Result:
+        return Variables._assign(self, variable.name, value, variable.deadline_ms)
+
+    with patched(Variables, _replace_value=broken):
+        yield
+
+
+@variant
 def ephemeral_kept() -> Iterator[None]:
     """An ephemeral variable stays set after its session ends."""
     with patched(Variables, release=lambda self, sessions, holds: ()):
