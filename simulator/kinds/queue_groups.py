@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftcoord.objects.queue.operations import GroupStep, SkipStep
 from simulator.kinds.queue_records import Item, Queue
 from simulator.model import limits
 from simulator.model.store import Model
@@ -28,6 +29,20 @@ def _next_leftover(queue: Queue) -> Item | None:
     """Return a leftover of the group that uses the fewest slots, or None. Ties go to the first name."""
     groups = [(queue.slots[item.group], item.group) for item in queue.parked]
     return _leftover_of(queue, min(groups)[1]) if groups else None
+
+
+def item_to_skip(queue: Queue, claimed: list[Item], step: SkipStep) -> Item | None:
+    """Return the item that `SkipItem` takes, or None. `claimed` has the claimed items, oldest claim first."""
+    holders = [item for item in queue.listed + claimed if item.has_slot and is_in_group(item, step)]
+    if step.item is not None:
+        return next((item for item in holders if step.item in (item.blocker_id, item.place)), None)
+    troubled = [item for item in holders if item.has_snoozed or item.deliveries > (item in claimed)]
+    return next(iter(troubled + [item for item in holders if item in claimed]), None)
+
+
+def is_in_group(item: Item, step: GroupStep) -> bool:
+    """Whether an item belongs to the step's group, even if it is delayed or a dead letter."""
+    return item.group is not None and item.group.encode() == step.group
 
 
 class Groups:

@@ -10,6 +10,7 @@ import msgpack
 
 from raftcoord.objects.queue import operations as ops
 from raftcoord.objects.queue.options import Declared
+from simulator.model import limits
 from simulator.model.store import Number
 
 OPTIONS: Final = (
@@ -38,7 +39,15 @@ def labels_of(put: ops.Put) -> dict[str, Any]:
     if options and (options.has_group or options.has_left_group):
         labels["group"] = msgpack.unpackb(put.headers)[ops.GROUP_HEADER]
         labels["has_left_group"] = not options.has_group
+    if options and options.dead_key and not options.has_group:
+        labels["dead_key"] = options.dead_key.key, options.dead_key.once_for_ms
     return labels
+
+
+def is_own_fault(cause: str, reason: ops.Reason) -> bool:
+    """Whether a failure is a nack that no other item can have caused."""
+    is_shared = reason.details.endswith(ops.WHOLE_BATCH) or reason.error_type.endswith(b"CancelledError")
+    return cause == "nack" and reason.message != ops.REQUEUED and not is_shared
 
 
 @dataclass(eq=False)
@@ -60,10 +69,25 @@ class Item:
     group: str | None = None
     has_slot: bool = False
     has_left_group: bool = False  # as a dead letter, until it is moved
+    dead_key: tuple[bytes, int] | None = None  # a dead letter's key and `once_for_ms`, until it is moved
+    has_snoozed: bool = False  # since its last failure
+    own_faults: int = 0  # the failed deliveries that are known not to be another item's fault
+    is_at_fault: bool = False  # whether its last failure is one of those
+    is_cleared: bool = False  # its group was cleared while it was claimed
+    blocker_id: ops.Place | None = None  # as a listing of its group has shown it
+    is_rescheduled: bool = False  # its blocker id may then change
 
-    def for_other_queue(self) -> Item:
-        """Return the item as it enters a dead-letter queue, or returns from one."""
-        return Item(self.value, None, self.priority, self.headers, failure=self.failure, group=self.group)
+    def for_other_queue(self, *, keeps_key: bool) -> Item:
+        """Return the item as it enters a dead-letter queue, or returns from one. Its key is dormant."""
+        item = Item(self.value, None, self.priority, self.headers, failure=self.failure, group=self.group)
+        if keeps_key:
+            item.dead_key = self.dead_key if self.key is None else (self.key, self.once_for_ms)
+        return item
+
+    @property
+    def crashes(self) -> int:
+        """`HeldClaim.crashes`, while the item is claimed."""
+        return 0 if self.has_snoozed or self.is_at_fault else self.deliveries - 1 - self.own_faults
 
 
 @dataclass(eq=False)
@@ -83,6 +107,7 @@ class Queue:
     last_order: int = 0
     replaced: list[tuple[str, Any]] = field(default_factory=list)  # option values, oldest first
     revoked: list[Number] = field(default_factory=list)  # the fencing tokens of revoked claims
+    has_had_groups: bool = False
     failure_streak: int = 0  # an upper bound: a replica that loads a snapshot counts from 0
 
     @property
@@ -99,6 +124,18 @@ class Queue:
         """Adopt the ids in a complete listing. They are opaque, so the model cannot predict them."""
         for item, place in zip(self.listed, places, strict=True):
             item.place = place
+
+    def revive_key(self, item: Item) -> None:
+        """Give a moved item its key back, and its reservation if that is free."""
+        if item.dead_key is not None:
+            (item.key, once_for_ms), item.dead_key = item.dead_key, None
+            if once_for_ms and item.key not in self.once and len(self.once) < limits.ONCE_KEYS_MAX:
+                item.once_for_ms, self.once[item.key] = once_for_ms, None
+
+    @property
+    def clearing_order(self) -> list[Item]:
+        """The waiting items in the order in which they are cleared, if the queue has groups."""
+        return self.listed[len(self.items) :][::-1] + self.items
 
     def find(self, wanted: bytes | ops.Place) -> Item | None:
         """Return the first waiting item with this key or id. An id lapses when the item's delay ends."""
@@ -156,3 +193,12 @@ class Delivery:
     fence: Number | None = None
     worker: str = ""
     deadline_ms: int | None = None  # when a claim times out
+
+    def backoff_ms(self, *, has_jitter: bool) -> int:
+        """Return the queue's retry delay after this claim. Jitter takes off up to a quarter."""
+        assert self.fence is not None
+        first_ms: int = self.queue.options.get("retry_delay_ms", 1000)
+        doubled_ms = first_ms << (self.items[0].deliveries - 1)
+        delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
+        spread_ms = min(delay_ms // 4, delay_ms - first_ms) if has_jitter else 0
+        return delay_ms - spread_ms * (self.fence.assigned * 0x9E3779B1 % 2**32) // 2**32

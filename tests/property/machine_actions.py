@@ -15,10 +15,11 @@ from typing import Any, Final, TypeAlias
 
 from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
+from msgspec.structs import replace
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim, ClaimMany, Place
+from raftcoord.objects.queue.operations import Claim, ClaimMany, GroupStep, HeldClaims, Place
 from raftcoord.protocol.operation import Operation, kind_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
@@ -237,8 +238,13 @@ class Player:
                 own = [number for number, holder, _ in self._numbers if holder == session]
                 fields[name] = filled_in(value, own[-1] if own else 0)
             if isinstance(value, Place):
-                places = self.places_in(fields["name"]) or [Place(0, 0, 0)]
-                fields[name] = places[(value.priority + sequence) % len(places)]
+                fields[name] = self._listed_place(fields["name"], value, sequence)
+            if isinstance(value, GroupStep):  # these queues are too short for a second step
+                item = getattr(value, "item", None)
+                named = {"item": self._listed_place(fields["name"], item, sequence)} if item else {}
+                fields[name] = replace(value, after=None, **named)
+            if isinstance(value, list) and template.operation is HeldClaims:
+                fields[name] = [number for number, _, _ in self._numbers[-5:]] or [0]
             if not isinstance(value, Answered):
                 continue
             if kind_of(template.operation) == "session":
@@ -254,6 +260,10 @@ class Player:
         except ValueError:  # a transaction that would acknowledge one claim twice
             fields = {name: value[:1] if isinstance(value, list) else value for name, value in fields.items()}
             return template.operation(**fields)
+
+    def _listed_place(self, name: bytes, drawn: Place, sequence: int) -> Place:
+        places = self.places_in(name) or [Place(0, 0, 0)]
+        return places[(drawn.priority + sequence) % len(places)]
 
     def _answered(self, session: int, operation: type[Operation[Any]], back: int) -> tuple[int, Any]:
         """Return a number from a result of this operation type, preferring the session's own results."""

@@ -205,11 +205,6 @@ class Comparison:
         taken = queues.deliveries  # a loan from a closed queue must turn up in `dropped`
         there = Counter(value for queue in queues.table.values() for value in queue.values)
         there.update(item.value for one in taken for item in one.items)
-        there.subtract(
-            one.items[0].value
-            for one in taken
-            if queues._is_dead(one) and not one.queue.options.get("dead_letters")
-        )
         queues.dropped.clear()
         self.machine.apply(self.player.now_ms, [by_leader(ExpireSessions(everyone))])
         self.model.expire(everyone)
@@ -228,7 +223,7 @@ class Comparison:
                 command = Command(session.id, next(sequences), 0, operation)
                 ((_, items),) = self.machine.apply(self.player.now_ms, [command]).results
             drained.update(items)
-        assert drained + Counter(queues.dropped) == +there
+        assert drained + Counter(queues.dropped) == there
 
 
 def against_model(focus: Focus) -> type[RuleBasedStateMachine]:

@@ -3,7 +3,7 @@
 The operations of `machine_actions.py` rarely build up a backlog in a group, and come one to a batch.
 
 Invariants, checked after every batch:
-  1. All results and effects match the model, and so do each queue's items, status and groups.
+  1. All results and effects match the model, and so do each queue's items, status, groups and claims.
   2. A twin that is restored from a snapshot now and then has the same results, size and next deadline.
   3. In the end, every queue can be emptied with claims, and then holds no slot.
 """
@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -21,19 +23,22 @@ import pytest
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.options import OptionMap
+from raftcoord.objects.queue.options import DeadKey, OptionMap
 from raftcoord.objects.queue.replica.parking import ADMITTED_PER_BATCH_MAX, LEFTOVERS_PER_BATCH_MAX
+from raftcoord.objects.queue.replica.summary import STALLED_MS
 from raftcoord.objects.store.operations import CommitWithPartial
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.requests import Command
+from raftcoord.protocol.quota import QuotaState, SetFullness
+from raftcoord.protocol.requests import Command, version_needed
 from raftcoord.protocol.sessions import Cancel, Confirm, ExpireSessions, OpenSession, Return
 from raftcoord.protocol.values import pack_name, pack_value
-from raftcoord.protocol.versions import THIS_RELEASE
+from raftcoord.protocol.versions import ITEM_GROUPS_SINCE, THIS_RELEASE
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.probe import size_of_store
+from simulator.kinds.queue import learn_item_ids
 from simulator.kinds.queue_model import Queues
 from simulator.model.store import matches_read
 from simulator.scenarios.knobs import tuned
@@ -45,18 +50,33 @@ pytestmark = pytest.mark.slow
 
 JOBS, OTHER, DEAD = NAMES = [pack_name(name) for name in ("jobs", "other", "dead")]
 ANY = Operation[Any]
+BROKEN_GROUPS = (
+    "group_slot",
+    "group_retry",
+    "snooze_",
+    "rejected_item",
+    "skip_",
+    "skipped_item",
+    "cleared_group",
+)
+REASONS = [
+    *[ops.Reason(b"ValueError", b"its own fault")] * 3,
+    ops.Reason(message=ops.REQUEUED),
+    ops.Reason(details=b"... " + ops.WHOLE_BATCH),
+    ops.Reason(b"asyncio.CancelledError"),
+]
 
 
 class Store:
     """A state machine, its twin and the oracle."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = THIS_RELEASE.max_version) -> None:
         self.machine, self.twin, self.oracle = Machine(KINDS), Machine(KINDS), Oracle()
         self.queues = self.oracle.model.of(Queues)
         self.now_ms = 0
         self.numbers = itertools.count(1)
         self.sequences: Counter[int] = Counter()
-        self.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+        self.apply(by_leader(RaiseVersion(version, THIS_RELEASE.name)))
 
     def apply(self, *commands: Command[Any]) -> list[tuple[int, Any]]:
         """Apply a batch, check invariants 1 and 2, and return the results."""
@@ -66,9 +86,13 @@ class Store:
         assert (applied.results, applied.completed) == (of_twin.results, of_twin.completed)
         assert self.machine.store_bytes == self.twin.store_bytes
         deadline_ms = self.oracle.model.next_deadline_ms()
-        assert self.machine.next_deadline_ms() == self.twin.next_deadline_ms() == deadline_ms
+        assert self.machine.next_deadline_ms() == deadline_ms, f"expected the deadline {deadline_ms}"
+        assert self.twin.next_deadline_ms() == deadline_ms
+        learn_item_ids(self.oracle.model, self.machine)
+        fences = sorted(self.oracle.model.fences())[-ops.PAGE_ITEMS_MAX :] or [0]
         for name in NAMES:
-            for read in (ops.Items(name, ops.PAGE_ITEMS_MAX), ops.Summarize(name), ops.ListGroups(name, 3)):
+            listings = ops.ItemsExplained(name, ops.PAGE_ITEMS_MAX), ops.ListGroups(name, 3)
+            for read in (*listings, ops.Summarize(name), ops.HeldClaims(name, fences)):
                 expected, actual = self.oracle.model.read(read), self.machine.query(read)
                 assert matches_read(expected, actual), f"{read}: {actual}, not {expected}"
         return applied.results
@@ -105,6 +129,7 @@ class Store:
         self.apply(by_leader(ExpireSessions(list(self.oracle.model.sessions))))
         session = self.open()
         self.send(session, *map(ops.Resume, NAMES))
+        self.now_ms += STALLED_MS
         for _ in range(200):
             self.now_ms += 100
             self.send(session, *(ops.ClaimMany([name], ops.CLAIMED_MAX, [], wait=False) for name in NAMES))
@@ -115,11 +140,19 @@ class Store:
         assert self.send(session, *(ops.Get(name, ops.ALL) for name in NAMES)) == [(Code.OK, [])] * len(NAMES)
 
 
+def starts_old(seed: int) -> bool:
+    return seed % 7 < 2
+
+
 class Run(Store):
-    """Random commands of four sessions. A bare run sets no options, so that an empty queue is deleted."""
+    """Random commands of four sessions. A bare run sets no options, so that an empty queue is deleted.
+
+    Some runs start at the first cluster version with groups, and are upgraded along the way.
+    """
 
     def __init__(self, seed: int) -> None:
-        super().__init__()
+        super().__init__(ITEM_GROUPS_SINCE if starts_old(seed) else THIS_RELEASE.max_version)
+        self.blockers: dict[ops.Place, str] = {}  # every blocker id so far, with its group
         self.rng = rng = random.Random(seed)
         self.is_bare = seed % 3 == 0
         self.grouped_share = rng.choice([0.9, 0.6, 0.3])
@@ -133,6 +166,8 @@ class Run(Store):
             self._commit: 6,
             self._change_item: 5,
             self._control: 4,
+            self._skip: rng.choice([0, 2, 6]),
+            self._change_group: rng.choice([0, 2, 6]),
             self._clear: rng.choice([1, 6]),
             self._configure: 0 if self.is_bare else rng.choice([1, 6]),
         }
@@ -141,7 +176,7 @@ class Run(Store):
             options = OptionMap(
                 rng.choice([0, 0, 10]),
                 rng.choice([0, 50]),
-                2,
+                rng.choice([2, 2, 7]),
                 rng.choice([None, JOBS]) if name == DEAD else DEAD,
                 **{option: rng.choice(values) for option, values in times.items()},
                 group_limit=rng.choice([None, 0, 1, 2, 3]),
@@ -155,9 +190,14 @@ class Run(Store):
             self.apply(*self._commands(rng.choice([1, 1, 4])))
             if rng.random() < 0.2:
                 self.restore_twin()
+            if rng.random() < 0.015:
+                self.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+            if rng.random() < (0.01 if self.oracle.model.fullness is QuotaState.HAS_ROOM else 0.2):
+                self.apply(by_leader(SetFullness(rng.choice([QuotaState.HAS_ROOM, QuotaState.FULL]))))
             if rng.random() < 0.03:
                 self.apply(by_leader(ExpireSessions([self.sessions.pop(rng.randrange(4))])))
                 self.sessions.append(self.open())
+        self.apply(by_leader(SetFullness(QuotaState.HAS_ROOM)))
         self.finish()
 
     def _commands(self, count: int) -> Iterator[Command[Any]]:
@@ -169,7 +209,8 @@ class Run(Store):
                 claim_all = ops.ClaimMany([name], 30, [], wait=False)
                 operations = [claim_all, self._put_bare(name), *operations, claim_all]
             for operation in operations:
-                yield self.command(session, operation, confirms=self.rng.random() < 0.3)
+                if version_needed(operation) <= self.oracle.model.version:
+                    yield self.command(session, operation, confirms=self.rng.random() < 0.3)
 
     def _put_bare(self, name: bytes) -> ANY:
         """Put items without headers, which take faster paths."""
@@ -181,7 +222,7 @@ class Run(Store):
     def _key(self) -> bytes:
         return pack_name(self.rng.randrange(4))
 
-    def _declared(self, **flags: bool) -> OptionMap:
+    def _declared(self, **flags: Any) -> OptionMap:
         declares = not self.is_bare and self.rng.random() < 0.1
         return OptionMap(group_limit=self.rng.randrange(3) if declares else None, yields=True, **flags)
 
@@ -195,13 +236,16 @@ class Run(Store):
         )
         if flag is None:
             return self._put_bare(name)
+        flags: dict[str, Any] = {flag: True} if flag else {}
+        if flag != "has_group" and key is None and rng.random() < 0.5:
+            flags["dead_key"] = DeadKey(self._key(), rng.choice([0, 200]))
         return self.put(
             name,
             rng.choice("aabc"),
             1 if key else rng.choice([1, 2, 5]),
-            self._declared(**{flag: True} if flag else {}),
+            self._declared(**flags),
             key=key,
-            once_for_ms=self._rarely(200) if key else 0,
+            once_for_ms=rng.choice([0, 200]) if key else 0,
             delay_ms=self._rarely(80),
             priority=self._rarely(3),
             ttl_ms=self._rarely(rng.choice([30, 60, 150, 600])),
@@ -227,9 +271,26 @@ class Run(Store):
     def _end_claim(self, session: int, name: bytes) -> ANY:
         ack = self.rng.choice(self.acks(session) or [ops.Ack(name, 1)])
         claim = ack.name, ack.fence
-        nack = ops.Nack(*claim, self.rng.choice([None, 0, 200]))
-        others = [ops.Unclaim(*claim), *(() if self.is_bare else [ops.TakeBack(*claim)])]
-        return self.rng.choice([ack, ack, ack, nack, nack, *others])
+        reason = self.rng.choice(REASONS)
+        nack = ops.NackExplained(*claim, self.rng.choice([None, None, 0, 200]), reason)
+        snooze = ops.Snooze(*claim, self.rng.choice([0, 0, 40, 200, STALLED_MS]))
+        others = [ops.Unclaim(*claim), ops.Reject(*claim, reason)]
+        others += [] if self.is_bare else [ops.TakeBack(*claim)]
+        return self.rng.choice([ack, ack, ack, nack, nack, nack, snooze, snooze, *others])
+
+    def _skip(self, session: int, name: bytes) -> ANY:
+        """Skip in a group, or by an id that may be outdated. Only items with a key are ever rescheduled."""
+        items = [item for queue in self.queues.table.values() for item in queue.waiting]
+        items += [item for taken in self.queues.deliveries for item in taken.items]
+        self.blockers |= {item.blocker_id: item.group for item in items if item.blocker_id and not item.key}
+        named = list(self.blockers.items())[-4:]
+        item, group = self.rng.choice([*named, *((None, group) for group in "aabc")])
+        return ops.SkipItem(name, ops.SkipStep(group.encode(), item=item, drops=self.rng.random() < 0.7))
+
+    def _change_group(self, session: int, name: bytes) -> ANY:
+        step = ops.GroupStep(self.rng.choice("aabc").encode())
+        moves = [ops.MoveGroup(source, name, count, step) for source in (DEAD, JOBS) for count in (1, 9)]
+        return self.rng.choice([*moves, ops.ClearGroup(name, step), ops.ClearGroup(name, step)])
 
     def _commit(self, session: int, name: bytes) -> ANY:
         acks = self.acks(session)
@@ -268,15 +329,35 @@ def test_queue_groups_match_reference_model(seed: int) -> None:
     play(seed)
 
 
-@pytest.mark.parametrize("name", ["group_slot_leaks", "group_slot_doubled", "group_retry_overtaken"])
+def differs_from_model(seed: int) -> bool:
+    """Whether a run fails invariant 1. The twin, which is as broken as the machine, does not count."""
+    try:
+        play(seed)
+    except (Violation, AssertionError) as error:
+        return bool(re.search(r"expected|, not ", str(error)))
+    return False
+
+
+@pytest.mark.parametrize("name", [name for name in VARIANTS if name.startswith(BROKEN_GROUPS)])
 def test_queue_model_catches_broken_groups(name: str) -> None:
-    with VARIANTS[name].apply(), pytest.raises((Violation, AssertionError), match=r"expected|, not "):
-        [play(seed) for seed in range(10)]
+    with VARIANTS[name].apply():
+        assert any(map(differs_from_model, range(60)))
 
 
-def crowded(group_count: int) -> tuple[Store, int]:
+@pytest.mark.parametrize("shift", [-1, 1])
+@pytest.mark.parametrize(
+    "gate", ["DEAD_LETTER_KEYS", "KEY_WINDOW", "RETRY_JITTER", "CLEAR_NEWEST_FIRST", "CRASH_COUNT"]
+)
+def test_queue_model_notices_a_moved_gate(gate: str, shift: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, module in list(sys.modules.items()):
+        if name.startswith("raftcoord.objects.queue.replica.") and hasattr(module, f"{gate}_SINCE"):
+            monkeypatch.setattr(module, f"{gate}_SINCE", getattr(module, f"{gate}_SINCE") + shift)
+    assert any(differs_from_model(seed) for seed in range(200) if starts_old(seed) == (shift < 0))
+
+
+def crowded(group_count: int, version: int = THIS_RELEASE.max_version) -> tuple[Store, int]:
     """Return a store whose queue has no options, and a ready and a parked item in each group."""
-    store = Store()
+    store = Store(version)
     session = store.open()
     puts = (store.put(JOBS, str(group), 2, OptionMap(has_group=True)) for group in range(group_count))
     store.send(session, *puts)
@@ -285,12 +366,21 @@ def crowded(group_count: int) -> tuple[Store, int]:
 
 def test_clearing_thousands_of_groups_keeps_the_queue_until_its_admission_timer() -> None:
     count = 2 * ADMITTED_PER_BATCH_MAX + 50
-    store, session = crowded(count)
+    store, session = crowded(count, ITEM_GROUPS_SINCE)  # later versions clear parked items first
     store.send(session, ops.Clear(JOBS, count), ops.Clear(JOBS, count))
     assert store.queues.table[JOBS].admit_ms is not None
     store.restore_twin()
     store.now_ms += 1
     store.apply()
+    assert store.machine.counts()["queues"] == 0
+
+
+def test_clearing_thousands_of_groups_in_several_requests_admits_no_parked_item() -> None:
+    store, session = crowded(1500)
+    parked = set(store.queues.table[JOBS].parked)
+    for _ in range(3):
+        assert store.send(session, ops.Clear(JOBS, 1000)) == [(Code.OK, 1000)]
+        assert not any(item.has_slot for item in parked)
     assert store.machine.counts()["queues"] == 0
 
 
