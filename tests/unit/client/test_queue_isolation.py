@@ -7,8 +7,8 @@ import pytest
 
 from raftcoord import CallTimeout, aio
 from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.queue.client.batch import REQUEUED
 from raftcoord.objects.queue.client.last_failure import Described
+from raftcoord.objects.queue.operations import REQUEUED
 from tests.support.queue_helpers import (
     assert_times_out,
     fail_once,
@@ -82,7 +82,7 @@ async def test_item_runs_alone_once_it_has_used_half_of_its_deliveries(deliverie
     async with filled(3, deliveries_max=deliveries_max) as (_, jobs):
         while len(claims := await jobs.claim_many(3)) == 3:
             for claim in claims:
-                await claim.nack(0, reason=REQUEUED)
+                await claim.nack(0, reason=REQUEUED.decode())
         assert (len(claims), claims[0].deliveries) == (1, batched_max + 1)
 
 
@@ -99,6 +99,54 @@ async def test_item_that_fails_every_batch_is_the_only_dead_letter(deliveries_ma
                     await work_off(claims)
         assert await (await jobs.dead_letters()).get(batch=True) == [7]
         assert deliveries == dict.fromkeys(range(20), deliveries_max // 2 + 1) | {7: deliveries_max}
+
+
+async def fail_all(jobs, history):
+    """End a delivery of every item for each letter: a crash, a nack for its own fault, or a snooze."""
+    for letter in history:
+        for claim in [await jobs.claim() for _ in range(await jobs.qsize())]:
+            if letter == "s":
+                await claim.snooze(0)
+            else:
+                await claim.nack(0, reason=REQUEUED.decode() if letter == "c" else "429")
+
+
+@pytest.mark.parametrize(
+    ("version", "history", "runs_alone"),
+    [
+        (10, "nnc", False),
+        (9, "nnc", True),
+        (10, "nncc", False),
+        (10, "nccc", True),
+        (10, "cncc", True),
+        (10, "nnnnc", True),  # it has one delivery left
+        (10, "nnnnn", False),
+        (10, "cccn", False),
+        (10, "cccs", False),
+        (10, "cccccs", False),
+        (10, "cccsc", True),
+    ],
+)
+async def test_only_crashes_make_an_item_run_alone(version, history, runs_alone):
+    async with filled(3, version, deliveries_max=6, dead_letter="dead") as (_, jobs):
+        await fail_all(jobs, history)
+        async with await jobs.claim_many(3) as claims:
+            assert claims[0]._holdings.runs_alone == runs_alone
+            assert len(claims) == (1 if runs_alone or claims[0].deliveries == 6 else 3)
+
+
+async def test_every_failure_counts_if_the_crashes_cannot_be_read():
+    async with filled(3, deliveries_max=6, dead_letter="dead") as (peer, jobs):
+        await fail_all(jobs, "nnc")
+        asyncio.get_running_loop().call_later(2, hold_back(peer, queues.HeldClaims))
+        assert len(await jobs.claim_many(3)) == 1
+
+
+async def test_item_that_was_taken_back_shares_no_batch_but_needs_no_worker_to_itself():
+    async with filled(3, deliveries_max=3, dead_letter="dead", retry_delay=0) as (_, jobs):
+        await hangs(await jobs.claim_many(3))
+        async with await jobs.claim_many(3) as (claim,):
+            assert not claim._holdings.runs_alone
 
 
 async def work_off(claims):

@@ -1,0 +1,186 @@
+"""`Claim.snooze` and `Claim.reject`, through every kind of worker, and what a refusal leaves behind."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftcoord import InconsistentOptions, LockLost, NotHolder, OutcomeUnknown, UnsupportedVersion, aio
+from raftcoord.client import fencing
+from raftcoord.objects.queue import operations as ops
+from tests.support.autojump_loop import let_pass
+from tests.support.fenced_writes import client_of
+from tests.support.old_cluster import release_at
+from tests.support.queue_helpers import filled, hold_back
+from tests.support.server_harness import serving_three
+
+
+async def consume(rig, way, job):
+    """Run a job on each ready item. `job` returns the name of a claim's method, and its argument."""
+
+    def blocking(claim):
+        method, *arguments = job(claim)
+        getattr(claim, method)(*arguments)
+
+    async def awaiting(claim):
+        method, *arguments = job(claim)
+        await getattr(claim, method)(*arguments)
+
+    def run_blocking():
+        with (
+            queue.claim_many(9)
+            if way == "batch"
+            else contextlib.closing(queue.claims(0, **options)) as claims
+        ):
+            for claim in claims:
+                with claim:
+                    blocking(claim)
+
+    queue, options = rig.queue(), {"prefetch": 5} if way == "prefetch" else {}
+    if way == "group":
+        queue = rig.api.QueueGroup(["other", queue], client=queue.client)
+    if way in ("work", "threads", "group"):
+        handler, slots = blocking if rig.is_blocking else awaiting, 1 if way == "work" else 3
+        await rig.work(handler, queue, as_is=True, concurrency=slots, timeout=0)
+    elif rig.is_blocking:
+        await asyncio.to_thread(run_blocking)
+    elif way == "batch":
+        async with await queue.claim_many(9) as claims:
+            await asyncio.gather(*map(awaiting, claims))
+    else:
+        async for claim in queue.claims(0, **options):
+            async with claim:
+                await awaiting(claim)
+
+
+@pytest.mark.parametrize("way", ["work", "threads", "group", "loop", "prefetch", "batch"])
+async def test_snooze_counts_no_delivery_and_reject_dead_letters_at_once(rig, way, caplog):
+    outcomes = [("snooze", "1h"), ("reject", KeyError("gone")), ("ack",), ("nack", "1h")]
+    await rig.fill(4, deliveries_max=5, dead_letter="dead")
+    await consume(rig, way, lambda claim: outcomes[claim.value])
+    assert await rig.left() == {0: 0, 3: 1}
+    [letter] = [item async for item in (await rig.jobs.dead_letters()).items()]
+    assert (letter.value, letter.last_failure.cause) == (1, "rejected")
+    assert (str(letter.last_failure), "_failed" in caplog.text) == ("KeyError: 'gone'", False)
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+@pytest.mark.parametrize("call", [("snooze", "2h"), ("reject", "gone")])
+async def test_refusal_that_a_handler_does_not_catch_fails_its_delivery(rig, concurrency, call):
+    async def handler(claim):
+        await rig.call(getattr(claim, call[0]), call[1])
+
+    await aio.Queue("jobs", client=rig.jobs.client, retry_delay="1min").put(0, ttl="1h")
+    await rig.work(handler, concurrency=concurrency, timeout=0)
+    assert await rig.left() == {0: 1}
+    [item] = [item async for item in rig.jobs.items()]
+    assert item.last_failure.error_type.endswith("InconsistentOptions")
+
+
+@pytest.mark.parametrize("fallback", ["reject", "return"])
+async def test_job_is_still_fenced_after_a_refusal_and_can_end_otherwise(rig, fallback):
+    def blocking(claim):
+        with pytest.raises(InconsistentOptions, match="ttl"):
+            claim.snooze("2h")
+        fences.append(len(fencing.for_write()))
+        if fallback == "reject":
+            claim.reject("too late")
+            fences.append(len(fencing.for_write()))
+
+    async def awaiting(claim):
+        with pytest.raises(InconsistentOptions, match="ttl"):
+            await claim.snooze("2h")
+        fences.append(len(fencing.for_write()))
+        if fallback == "reject":
+            await claim.reject("too late")
+            fences.append(len(fencing.for_write()))
+
+    fences, before = [], set(fencing.in_force)
+    await aio.Queue("jobs", client=rig.jobs.client, dead_letter="dead").put(0, ttl="1h", group="anna")
+    await rig.work(blocking if rig.is_blocking else awaiting, as_is=True, timeout=0)
+    assert (await rig.left(), fencing.in_force <= before) == ({}, True)
+    dead = await (await rig.jobs.dead_letters()).qsize()
+    assert (fences, dead) == (([1, 0], 1) if fallback == "reject" else ([1], 0))
+
+
+@pytest.mark.parametrize("method", ["snooze", "reject"])
+async def test_older_cluster_names_the_upgrade_and_the_claim_stays_held(tmp_path, method):
+    async with serving_three(tmp_path, [release_at(9)] * 3) as servers, client_of(servers[0]):
+        jobs = aio.Queue("jobs", deliveries_max=5, dead_letter="dead")
+        await jobs.put(0)
+        async with jobs.claim() as claim:
+            with pytest.raises(UnsupportedVersion, match="raftcoord upgrade"):
+                await getattr(claim, method)("1s")
+        assert await jobs.unfinished() == 0
+
+
+@pytest.mark.parametrize("leaving", ["timeout", "cancellation", "block", "batch", "job"])
+async def test_refusal_that_nothing_waits_for_nacks_the_item(leaving):
+    async def start(claim):
+        calls.append(asyncio.ensure_future(claim.reject("gone", timeout=1 if leaving == "timeout" else "1h")))
+        await asyncio.sleep(0.1)
+        jobs.stop_claims()
+
+    async with filled(1, retry_delay="1h") as (peer, jobs):
+        calls, recover = [], hold_back(peer, ops.Reject)
+        if leaving == "job":
+            await jobs.work(start)
+        elif leaving == "batch":
+            async with await jobs.claim_many(1) as (claim,):
+                await start(claim)
+        else:
+            async with (
+                jobs.claim() if leaving == "block" else contextlib.nullcontext(await jobs.claim()) as claim
+            ):
+                await start(claim)
+        if leaving == "cancellation":
+            calls[0].cancel()
+        await asyncio.sleep(2)
+        recover()
+        await asyncio.sleep(1)
+        [error] = await asyncio.gather(*calls, return_exceptions=True)
+        errors = {"timeout": OutcomeUnknown, "cancellation": asyncio.CancelledError}
+        assert type(error) is errors.get(leaving, InconsistentOptions)
+        [item] = [item async for item in jobs.items()]
+        assert (item.deliveries, "no dead-letter queue" in item.last_failure.message) == (1, True)
+
+
+async def test_loss_is_still_reported_after_a_slow_refusal():
+    async with filled(1) as (peer, jobs):
+        lost = []
+        claim = await jobs.claim(on_lost=lambda: lost.append(True))
+        asyncio.get_running_loop().call_later(3, hold_back(peer, ops.Reject))
+        with pytest.raises(InconsistentOptions):
+            await claim.reject()
+        await jobs.take_back(claim.fence)
+        await let_pass(1.1)
+        assert lost == [True]
+
+
+@pytest.mark.parametrize("method", ["snooze", "reject"])
+async def test_ended_claim_cannot_be_snoozed_or_rejected(method):
+    async with filled(2, dead_letter="dead") as (_, jobs):
+        done, taken = await jobs.claim(), await jobs.claim()
+        await getattr(done, method)("1h")
+        with pytest.raises(NotHolder):
+            await getattr(done, method)("1h")
+        await jobs.take_back(taken.fence)
+        with pytest.raises(LockLost, match="taken back"):
+            await getattr(taken, method)("1h")
+
+
+@pytest.mark.parametrize(("delay", "error"), [(None, ValueError), (-1, ValueError), ("soon", ValueError)])
+async def test_invalid_delay_leaves_the_claim_held(delay, error):
+    async with filled(1) as (_, jobs):
+        async with jobs.claim() as claim:
+            with pytest.raises(error, match="delay"):
+                await claim.snooze(delay)
+        assert await jobs.unfinished() == 0
+
+
+async def test_client_that_records_no_failures_stores_no_reason(rig, monkeypatch):
+    monkeypatch.setenv("RAFTCOORD_RECORD_FAILURES", "0")
+    await rig.fill(1, dead_letter="dead")
+    await consume(rig, "work", lambda claim: ("reject", "a secret"))
+    [letter] = [item async for item in (await rig.jobs.dead_letters()).items()]
+    assert str(letter.last_failure) == "rejected without a reason"
