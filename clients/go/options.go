@@ -35,7 +35,7 @@ func WithDeduplication(key string, window time.Duration) Option {
 
 // WithGroup makes Put add the item to a group, such as an order or a tenant. A group's items are delivered one
 // at a time and in order, unless SetGroupLimit allows more, and groups take turns. The name has 1 to 255
-// characters. It needs cluster version 9.
+// characters. It needs cluster version 9. In Items, it lists only this group's items.
 func WithGroup(group string) Option { return func(o object) { o["group"] = group } }
 
 // WithReason records why a delivery failed, in Nack.

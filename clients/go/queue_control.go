@@ -62,7 +62,8 @@ func (q *Queue) Status(ctx context.Context) (QueueStatus, error) {
 }
 
 // Items calls visit for the ready items in delivery order, and then for the delayed and the parked items,
-// until visit returns an error. An item that moves during the listing may be missing. It accepts OnlyDelayed.
+// until visit returns an error. An item that moves during the listing may be missing. It accepts OnlyDelayed
+// and WithGroup.
 func (q *Queue) Items(ctx context.Context, visit func(WaitingItem) error, options ...Option) error {
 	return visitPages[string](ctx, q.client, "queue/items", apply(object{"name": q.name}, options), visit)
 }

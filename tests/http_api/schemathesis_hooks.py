@@ -11,6 +11,7 @@ from schemathesis.openapi.checks import RejectedPositiveData
 WAIT_MS = 2
 WAIT_MS_MAX = 50_000
 LEASE_LENGTH_MAX = 1024
+WITH_DEAD_LETTERS = "hooks"  # a queue that the test has configured
 WAITS_BY_DEFAULT = ("/v1/variable/watch", "/v1/prefix/watch")
 CANCELLED_FIELDS = {  # the schema of `wait/cancel` does not describe the body that it repeats
     "semaphore/acquire": {"max_leases": 1},
@@ -50,7 +51,7 @@ def post(route, body):
 
 
 def real_lease(path):
-    name = os.urandom(8).hex()
+    name = WITH_DEAD_LETTERS if path == "/v1/claim/reject" else os.urandom(8).hex()
     if path in ("/v1/lease/release", "/v1/election/announce"):
         return post("lock/acquire", {"name": name})["lease"]
     post("queue/put", {"name": name, "value": 1})
@@ -68,6 +69,8 @@ def before_call(context, case, kwargs):
         body["wait_ms"] = WAIT_MS
     if case.path == "/v1/wait/cancel" and isinstance(body.get("request"), dict):
         body["request"] = {"name": "a", **CANCELLED_FIELDS.get(str(body.get("route")), {})}
+    if case.path in ("/v1/queue/skip", "/v1/queue/requeue-group") and body.get("name") == "jobs":
+        body["name"] = WITH_DEAD_LETTERS
     if isinstance(body.get("lease"), str) and 0 < len(body["lease"]) <= LEASE_LENGTH_MAX:
         body["lease"] = real_lease(case.path)
 

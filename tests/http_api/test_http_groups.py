@@ -73,6 +73,7 @@ def test_http_groups_lists_a_blocked_group_first_with_what_unblocks_it(gateway, 
         gateway.ok("claim/nack", {"lease": claim["lease"], "delay_ms": 0})
         claim = call("claim", **LONG)
     (blocked,) = call("groups", count=1)["groups"]
+    assert blocked.pop("blocker_id")
     fence = blocked.pop("blocking_claim")["fencing_token"]
     assert (blocked, fence) == (small, claim["fencing_token"])
 

@@ -306,12 +306,16 @@ def test_http_rate_limit_returns_429_with_retry_after(gateway, client, name):
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.path)
-def test_openapi_example_of_each_route_works_and_matches_schema(gateway, route):
+def test_openapi_example_of_each_route_works_and_matches_schema(cluster, gateway, route):
     document = gateway.get("/openapi.json").body
     operation = document["paths"][f"/v1/{route.path}"]["post"]
     request = operation["requestBody"]["content"]["application/json"]
     jsonschema.validate(request["example"], {**request["schema"], "components": document["components"]})
-    query, example = f"?namespace={uuid.uuid4()}", request["example"]
+    namespace = str(uuid.uuid4())
+    query, example = f"?namespace={namespace}", request["example"]
+    if route.path in ("claim/reject", "queue/skip", "queue/requeue-group"):
+        with PythonClient(cluster.address, namespace=namespace):
+            Queue("jobs").configure(dead_letter="failed")
     gateway.ok(f"queue/put{query}", {"name": "jobs", "value": 1})
     revision = gateway.ok(f"variable/set{query}", {"name": "config/mode", "value": 1})["revision"]
     if route.path == "prefix/watch":
@@ -378,3 +382,13 @@ def test_http_cannot_set_a_delivery_limit_that_drops_jobs(gateway, name, route):
     )
     reply = gateway.post(route, body)
     assert (reply.error, "deliveries_max" in reply.body["message"]) == ((400, "bad_request", "no"), True)
+
+
+@pytest.mark.parametrize("route", ["variable/add", "transaction"])
+def test_http_add_keeps_a_variable_ephemeral(gateway, name, route):
+    body = {"name": name}
+    lease = gateway.ok("variable/set-ephemeral", {**body, "value": 1})["lease"]
+    gateway.ok(route, {"add": [body]} if route == "transaction" else body)
+    assert gateway.ok("variable/get", body)["value"] == 2
+    gateway.ok("lease/release", {"lease": lease})
+    assert eventually(lambda: gateway.ok("variable/get", body)["revision"] == 0)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Admin, LocalCluster
+from raftcoord import Admin, Client, LocalCluster, Queue
 from raftcoord.http_api.openapi import document
 from raftcoord.http_api.routes import ROUTES
 from tests.support.gateway_process import GatewayProcess
@@ -35,6 +35,8 @@ def gateway():
         GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway,
     ):
         gateway.token = Admin(cluster.address, secret=cluster.secret).add_token("fuzzer", write=["*"])
+        with Client(cluster.address, token=gateway.token):
+            Queue("hooks").configure(dead_letter="failed-hooks")  # for the hooks
         yield gateway
 
 

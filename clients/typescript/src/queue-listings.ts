@@ -4,7 +4,15 @@ import type { Body, Transport } from "./transport.js";
 /** Why a job's latest failed delivery failed. A text is empty if it is unknown or does not apply. */
 export interface Failure {
   /** Later releases may add causes. */
-  cause: "nack" | "session_expired" | "session_ended" | "timed_out" | "taken_back" | (string & {});
+  cause:
+    | "nack"
+    | "session_expired"
+    | "session_ended"
+    | "timed_out"
+    | "taken_back"
+    | "rejected"
+    | "skipped"
+    | (string & {});
   agoMs: number;
   worker: string;
   errorType: string;
@@ -86,6 +94,8 @@ export interface ItemGroup<T> {
   active: number;
   blockingItem?: WaitingItem<T>;
   blockingClaim?: ClaimedItem<T>;
+  /** For `skip`. Retries and snoozes keep it. */
+  blockerId?: string;
 }
 
 const NESTED_FIELDS = new Set(["last_failure", "blocking_item", "blocking_claim"]);

@@ -83,6 +83,11 @@ test("values that JSON would change, and invalid URLs, are refused", async (t) =
   }
 });
 
+test("a requeue that is refused halfway does not claim to have had no effect", async (t) => {
+  const { client } = await serve(t, refuse("full", "unknown"));
+  await assert.rejects(client.queue("a").requeueGroup("anna"), { code: "full", applied: "unknown" });
+});
+
 test("a wait keeps its key while it is queued, and takes a new key after a refusal", async (t) => {
   const { client, keys } = await serve(t, refuse("waiting", "unknown"), refuse("held"), grant(), ok());
   assert.equal(await client.lock("a").run((lease) => lease.fencingToken), 7);

@@ -188,3 +188,80 @@ test("a renewal aborts the signal of a job that timed out", async () => {
   }, stop);
   assert.deepEqual(seen, ["lease_lost", "timed_out"]);
 });
+
+const WITH_DEAD_LETTERS = { namespace: "dead letters" }; // see tests/support/with_gateway.py
+
+test("a worker snoozes and rejects, and the group is requeued", async () => {
+  const { client, reported } = setUp(WITH_DEAD_LETTERS);
+  const [queue, dead] = [client.queue("own"), client.queue("own-dead")];
+  await queue.put(1, { group: "anna" });
+  const [stop, deliveries] = [new AbortController(), [] as number[]];
+  const handle = (job: Job<unknown>) => {
+    if (deliveries.push(job.deliveries) < 3) return job.snooze(0.5);
+    stop.abort();
+    return job.reject("gone");
+  };
+  await queue.work(handle, { signal: stop.signal });
+  const failure = (await all(dead.items({ group: "anna" })))[0]?.lastFailure;
+  assert.deepEqual(
+    [deliveries, failure?.cause, failure?.message, reported],
+    [[1, 1, 1], "rejected", "gone", []],
+  );
+  assert.deepEqual([await queue.requeueGroup("ben"), await queue.requeueGroup("anna")], [0, 1]);
+
+  const job = await queue.claim();
+  assert.equal(await queue.skip("anna"), true);
+  await assert.rejects(job.snooze(0), { code: "lease_lost" });
+  assert.deepEqual([job.signal.aborted, await dead.clearGroup("anna")], [true, 1]);
+});
+
+test("a shared dead-letter queue needs force", async () => {
+  const { client } = setUp(WITH_DEAD_LETTERS);
+  await client.queue("second").put(1, { group: "anna" });
+  await (await client.queue("second").claim()).reject();
+  await assert.rejects(client.queue("first").requeueGroup("anna"), { code: "conflict", applied: "no" });
+  assert.equal(await client.queue("first").requeueGroup("anna", { force: true }), 1);
+});
+
+test("a worker nacks a job whose refused reject was ignored", async () => {
+  const { queue, reported } = setUp();
+  await queue.put(1);
+  const [stop, reasons] = [new AbortController(), [] as unknown[]];
+  const handle = async (job: Job<unknown>) => {
+    await job.reject("gone").catch((error: unknown) => reasons.push((error as RaftcoordError).code));
+    if (!job.lastFailure) return;
+    reasons.push(job.lastFailure.message.includes("no dead-letter queue"));
+    stop.abort();
+    await job.snooze(HOUR_MS);
+  };
+  await queue.work(handle, { signal: stop.signal });
+  assert.deepEqual(
+    [reasons, reported.length, (await queue.status()).delayed],
+    [["conflict", "conflict", true], 1, 1],
+  );
+});
+
+test("a blocker is skipped once", async () => {
+  const { queue } = setUp();
+  for (const value of [1, 2, 3]) await queue.put(value, { group: "anna" });
+  await (await queue.claim()).snooze(HOUR_MS);
+  const blockerId = (await queue.groups())[0]?.blockerId;
+  await assert.rejects(queue.skip("anna", { blockerId }), { code: "conflict", applied: "no" });
+  assert.equal(await queue.skip("anna", { blockerId, drop: true }), true);
+  await (await queue.claim()).snooze(HOUR_MS);
+  assert.deepEqual([await queue.skip("anna", { blockerId, drop: true }), await queue.size()], [false, 2]);
+});
+
+test("a missing group never means all jobs", async () => {
+  const { queue } = setUp();
+  for (const group of ["anna", "anna", undefined]) await queue.put(1, { group });
+  for (const none of ["", undefined, null] as unknown as string[]) {
+    await assert.rejects(queue.clearGroup(none), { code: "bad_request" });
+    await assert.rejects(queue.requeueGroup(none), { code: "bad_request" });
+    await assert.rejects(queue.skip(none, { drop: true }), { code: "bad_request" });
+    await assert.rejects(async () => all(queue.items({ group: none })), /group/);
+  }
+  await assert.rejects(queue.skip("anna", { blockerId: undefined, drop: true }), TypeError);
+  assert.equal((await all(queue.items({ group: "anna" }))).length, 2);
+  assert.deepEqual([await queue.clearGroup("anna"), await queue.size()], [2, 1]);
+});
