@@ -1,6 +1,9 @@
 package raftcoord
 
-import "time"
+import (
+	"strings"
+	"time"
+)
 
 // defaultTTL equals the session TTL of the Python client.
 const defaultTTL = 10 * time.Second
@@ -44,7 +47,7 @@ func WithReason(reason string) Option {
 	if characters := []rune(reason); len(characters) > reasonMax {
 		reason = string(characters[:reasonMax])
 	}
-	return func(o object) { o["reason"] = reason }
+	return func(o object) { o["reason"] = strings.ToValidUTF8(reason, "\ufffd") }
 }
 
 // WithRetention makes Publish set the topic's retention limits; an age of 0 keeps messages of any age.
