@@ -116,7 +116,7 @@ def test_wait_caught_up_ignores_warnings_but_not_a_missing_voter(raftcoord, tmp_
 def test_queue_options_accept_what_queue_status_prints(cli, limits):
     def configure(time_limit, deliveries):
         options = "--time-limit", time_limit, "--max-deliveries", deliveries
-        assert cli("queue", "configure", "printed", *options).code == 0
+        assert cli("queue", "configure", "printed", "--drop-failed", *options).code == 0
         return re.search(
             r"time limit +(.*)\nmax deliveries +(.*)", cli("queue", "status", "printed").out
         ).groups()

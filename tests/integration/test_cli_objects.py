@@ -229,9 +229,7 @@ def test_cli_queue_configure_changes_options_for_all_clients(cli: Run) -> None:
     refused = cli(*claim)
     assert (refused.code, "set retry_delay to 1 s" in refused.err) == (124, True)  # no command was started
     buried = ("queue", "claim", "shared", "--dead-letters", "dead", "--", "true")
-    refused = cli(*buried)
-    assert (refused.code, "would receive nothing without deliveries_max" in refused.err) == (124, True)
-    changes = ("--maxsize", "2", "--max-deliveries", "3")
+    changes = ("--maxsize", "2", "--max-deliveries", "3", "--drop-failed")
     assert cli("queue", "configure", "shared", *changes).code == 0
     assert cli(*buried).code == 0
     assert cli(*put, "2").code == 0

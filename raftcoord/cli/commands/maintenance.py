@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
+from typing import Any
 
 import click
 
@@ -11,6 +13,8 @@ from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import given_commands
 from raftcoord.cli.output import echo
+from raftcoord.protocol.errors import Rejected, RequestImpossible
+from raftcoord.protocol.values import unpack_value
 
 
 @click.command(
@@ -20,14 +24,25 @@ from raftcoord.cli.output import echo
 @click.option(
     "--check", is_flag=True, help="Check whether the cluster version can be raised, without raising it."
 )
+@click.option("--force", is_flag=True, help="Upgrade although a queue drops its failed jobs.")
 @operator_options
-def upgrade(check: bool) -> None:
+def upgrade(check: bool, force: bool) -> None:
     """Finalize a rolling upgrade by raising the cluster version.
 
     Run this once all replicas run the new release. It enables the new features and is irreversible: until
     then, any replica can be rolled back. Exits with 1 if a replica blocks the upgrade.
+
+    A queue with a delivery limit and no dead-letter queue blocks version 10. Each is listed with the command
+    that keeps its failed jobs.
     """
-    response = make_admin().ask_leader("upgrade", check)
+    admin = make_admin()
+    try:
+        response = admin.ask_leader("upgrade", check, *[True] * force)
+    except RequestImpossible:
+        with contextlib.suppress(Rejected):  # a replica blocks the upgrade
+            _list_dropping_queues(admin.ask_leader("upgrade", True, True))
+        raise
+    _list_dropping_queues(response)
     before, after = response["before"], response["after"]
     if before == after:
         echo(f"The cluster is at version {after}, the latest that its replicas support.")
@@ -47,6 +62,15 @@ def upgrade(check: bool) -> None:
             "and deletes work, but new data is rejected until you delete data or raise "
             "`limits.store_bytes_max`."
         )
+
+
+def _list_dropping_queues(response: dict[str, Any]) -> None:
+    """Print the command that keeps the failed jobs of each queue in an upgrade's response."""
+    for name in map(unpack_value, response.get("dropping", ())):
+        flags = ("--dead-letters", f"{name[-1] if isinstance(name, tuple) and name else name}-dead")
+        command = given_commands().for_object(None, ("queue", "configure"), name, flags=flags)
+        remedy = command or "call its `configure(dead_letter=…)` in Python"
+        echo(f"Queue {name!r} drops its failed jobs. To keep them: {remedy}")
 
 
 @click.command(epilog="\b\nExample:\n  raftcoord verify")
