@@ -1,14 +1,14 @@
 """Black-box check of queue groups, from what producers and consumers saw.
 
 An item is certainly *in progress* from the return of its first delivery until the start of the last call that
-received, acknowledged or nacked it, because it was unfinished when that call took effect.
+received it or ended its claim, because it was unfinished when that call took effect.
 
 Checked invariants:
   1. At most `group_limit` items of a group are in progress. A lowered limit takes no item back, so the
      highest limit that any client has requested so far counts.
   2. While that limit is 1, an item is not delivered before an earlier item of its group and priority has
-     finished, even if the earlier item is retried. A delayed item is earlier than no other, because it joins
-     its group when it is due.
+     finished, even if the earlier item is retried or snoozed. A delayed item is earlier than no other,
+     because it joins its group when it is due.
 
 A requeued dead letter or a rescheduled item joins its group again, so the check of a queue ends with the
 first such call. The reference model checks the rest.
@@ -26,7 +26,8 @@ from simulator.records import Record, group_by_name, succeeded
 
 _REJOINS = frozenset({"requeue_dead", "reschedule"})
 _DELIVERIES = frozenset({"claim", "claim_many", "prefetch", "job"})
-_KINDS = _REJOINS | _DELIVERIES | {"put_grouped", "group_limit", "ack", "nack"}
+_ENDINGS = frozenset({"ack", "nack", "snooze", "reject"})
+_KINDS = _REJOINS | _DELIVERIES | {"put_grouped", "group_limit"} | _ENDINGS
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,7 @@ def _values_of(record: Record) -> Iterable[str]:
         return list(record.result[:1] if record.kind == "claim" else record.result)
     if record.kind in _DELIVERIES:
         return [record.result]
-    return [record.argument] if record.kind in ("ack", "nack") else []
+    return [record.argument] if record.kind in _ENDINGS else []
 
 
 def _check_group(what: str, items: list[_Item], changes: list[Record]) -> None:

@@ -75,6 +75,8 @@ class Store(ObjectKind):
         return [ops.List(None, "", None, "variables", 1000, with_values=True)]
 
     def read_list(self, state: list[Any] | None, operation: ops.List) -> OperationResult:
+        if operation.kind == "queues":  # `requeue_dead_letters` lists them, but this state has only variables
+            return Code.OK, ANYTHING
         after = "" if operation.after is None else unpack_value(operation.after)
         names = [unpack_value(fields[0]) for fields in state or []]
         texts = sorted(text for text in names if text > after and text.startswith(operation.prefix))

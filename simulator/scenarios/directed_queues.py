@@ -31,6 +31,24 @@ _GROUP_EXTRAS = {  # a seed enables about half
     "pause_queue": 1,
     "queue_status": 3,
 }
+_OUTCOMES = {
+    "put_grouped": 24,
+    "claim_ack": 8,
+    "claim_nack": 8,
+    "claim_snooze": 10,
+    "claim_reject": 4,
+    "skip": 6,
+}
+_OUTCOME_EXTRAS = {  # a seed enables about half
+    "clear_group": 3,
+    "requeue_group": 4,
+    "list_group": 1,
+    "put_once": 3,
+    "put_for_once": 3,
+    "work": 4,
+    # The model does not know what becomes of the blocker id of a rescheduled item.
+    **{kind: weight for kind, weight in _GROUP_EXTRAS.items() if kind != "reschedule_item"},
+}
 _CONTROLS = {
     "put_once": 6,
     "put_work": 3,
@@ -101,16 +119,26 @@ def workers(seed: int) -> Scenario:
 
 def queue_groups(seed: int) -> Scenario:
     """Items of a few groups are retried, parked and dropped, across failovers, snapshots and upgrades."""
-    rng = seeded_rng(seed, "queue_groups")
-    weights = _GROUPS | {kind: weight for kind, weight in _GROUP_EXTRAS.items() if rng.random() < 0.5}
+    return _with_groups(seed, seeded_rng(seed, "queue_groups"), _GROUPS, _GROUP_EXTRAS, "before groups")
+
+
+def job_outcomes(seed: int) -> Scenario:
+    """Grouped items are snoozed, rejected, skipped, cleared and requeued, also across the upgrade."""
+    return _with_groups(seed, seeded_rng(seed, "job_outcomes"), _OUTCOMES, _OUTCOME_EXTRAS, "previous")
+
+
+def _with_groups(
+    seed: int, rng: random.Random, usual: dict[str, int], extras: dict[str, int], older_release: str
+) -> Scenario:
+    weights = usual | {kind: weight for kind, weight in extras.items() if rng.random() < 0.5}
     name = rng.choice(("jobs", "jobs", "bounded5", "work2", TIMED))  # "jobs" has no options
     if not name.startswith("work"):  # it has no dead-letter queue
-        weights.pop("requeue_dead", None)
+        weights = {kind: weight for kind, weight in weights.items() if not kind.startswith("requeue")}
     base = _with_blocking_client(_with_crashes(seed, rng, name, weights, (0, 0, 0, 20, 70, 250)))
     budgets = ("admitted_per_batch", "leftovers_per_batch", "served_per_batch")
     tuning = {budget: 1 for budget in budgets if rng.random() < 0.4}
     scenario = replace(base, settings=replace(base.settings, tuning=tuning))
-    return with_upgrade(scenario, ("before groups", "this")) if rng.random() < 0.3 else scenario
+    return with_upgrade(scenario, (older_release, "this")) if rng.random() < 0.3 else scenario
 
 
 def _with_blocking_client(base: Scenario) -> Scenario:
@@ -150,5 +178,6 @@ def _with_crashes(
 
 
 QUEUE_SCENARIOS = {
-    make.__name__: make for make in (dead_letters, job_controls, prefetching, crowds, workers, queue_groups)
+    make.__name__: make
+    for make in (dead_letters, job_controls, prefetching, crowds, workers, queue_groups, job_outcomes)
 }

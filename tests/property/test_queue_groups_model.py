@@ -19,11 +19,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue import operations as ops
 from raftcoord.objects.queue.options import DeadKey, OptionMap
+from raftcoord.objects.queue.replica import group_control
 from raftcoord.objects.queue.replica.parking import ADMITTED_PER_BATCH_MAX, LEFTOVERS_PER_BATCH_MAX
 from raftcoord.objects.queue.replica.summary import STALLED_MS
 from raftcoord.objects.store.operations import CommitWithPartial
@@ -353,6 +355,45 @@ def test_queue_model_notices_a_moved_gate(gate: str, shift: int, monkeypatch: py
         if name.startswith("raftcoord.objects.queue.replica.") and hasattr(module, f"{gate}_SINCE"):
             monkeypatch.setattr(module, f"{gate}_SINCE", getattr(module, f"{gate}_SINCE") + shift)
     assert any(differs_from_model(seed) for seed in range(200) if starts_old(seed) == (shift < 0))
+
+
+def after_steps(machine: Machine, operation: Any, session: int) -> tuple[int, list[Any]]:
+    """Repeat an operation on a group until it is done. Return its count, and the items of all queues."""
+    count = 0
+    for sequence in range(10**6, 10**6 + 1000):
+        ((code, result),) = machine.apply(machine.now_ms, [Command(session, sequence, 0, operation)]).results
+        if code != Code.OK or result["after"] is None:
+            listings = (machine.query(ops.ItemsExplained(name, ops.PAGE_ITEMS_MAX))[1][1] for name in NAMES)
+            return count + (0 if code else result["count"]), [sorted(map(repr, one)) for one in listings]
+        count += result["count"]
+        operation = replace(operation, step=replace(operation.step, after=ops.Place(*result["after"])))
+    raise AssertionError(f"{operation} never ends")
+
+
+@pytest.mark.parametrize("seed", range(examples(100)))
+def test_small_steps_change_a_group_like_one_step(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Run(7 * seed + 2)
+    run.weights[run._put] *= 2
+    for _ in range(40):
+        run.apply(*run._commands(2))
+    run.apply(by_leader(ExpireSessions(run.sessions)))  # without waiters, which could act between the steps
+    session = run.open()
+    run.send(session, ops.ConfigureMapped(DEAD, OptionMap(group_limit=0)))  # a step would admit parked items
+    run.apply()
+    data = snapshot(run.machine)
+    for group in (b"a", b"b"):
+        for operation in (
+            ops.ClearGroup(JOBS, ops.GroupStep(group)),
+            ops.SkipItem(JOBS, ops.SkipStep(group, drops=True)),
+            ops.MoveGroup(DEAD, OTHER, ops.MOVED_MAX, ops.GroupStep(group)),
+        ):
+            expected = after_steps(restored(data), operation, session)
+            with monkeypatch.context() as patch:
+                patch.setattr(group_control, "STEP_ITEMS_MAX", 2)
+                count, items = after_steps(restored(data), operation, session)
+            assert count == expected[0]
+            # Of several failing items, a skip takes one that its step sees.
+            assert items == expected[1] or isinstance(operation, ops.SkipItem)
 
 
 def crowded(group_count: int, version: int = THIS_RELEASE.max_version) -> tuple[Store, int]:
