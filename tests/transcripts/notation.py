@@ -31,7 +31,7 @@ from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.queue.options import as_timed_options
+from raftcoord.objects.queue.options import OptionMap, as_timed_options
 from raftcoord.objects.schedule import operations as schedule
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
@@ -115,7 +115,7 @@ def _queue_options(words: Sequence[str]) -> queue.Options | None:
 def _put(name: str, values: str, *words: str) -> queue.Put:
     """Parse a put. After the values come delay=100, key=NAME, labels, queue options, and wait or now.
 
-    Labels are priority=9, once=100 and ttl=100 (milliseconds), and headers=TEXT.
+    Labels are priority=9, once=100 and ttl=100 (milliseconds), headers=TEXT and group=TEXT.
     """
     *others, wait = words
     given = {word.partition("=")[0]: word.partition("=")[2] for word in others}
@@ -123,9 +123,13 @@ def _put(name: str, values: str, *words: str) -> queue.Put:
     priority, once_for_ms = int(given.pop("priority", "0")), int(given.pop("once", "0"))
     ttl_ms = int(given.pop("ttl", "0"))
     headers = pack_value(given.pop("headers")) if "headers" in given else None
+    group = given.pop("group", None)
     options = _queue_options([word for word in others if word.partition("=")[0] in given])
     packed_key = None if key is None else pack_name(key)
     fields = pack_name(name), _values(values), options, delay_ms, packed_key
+    if group is not None:
+        labels = delay_ms, packed_key, priority, once_for_ms, pack_value({queue.GROUP_HEADER: group}), ttl_ms
+        return queue.PutMapped(*fields[:2], OptionMap(has_group=True), *labels, wait=_FLAGS[wait])
     if ttl_ms or "unused" in given:
         labels = delay_ms, packed_key, priority, once_for_ms, headers, ttl_ms
         return queue.PutTimed(*fields[:2], as_timed_options(options), *labels, wait=_FLAGS[wait])
@@ -156,6 +160,17 @@ def _claim_many(names: str, count: str, wait: str) -> queue.ClaimMany:
 def _nack(name: str, fence: str, *delay: str) -> queue.Nack:
     """Parse a nack, optionally followed by delay=100."""
     return queue.Nack(pack_name(name), int(fence), *map(_number, delay))
+
+
+def _skip(name: str, group: str, *words: str) -> queue.SkipItem:
+    """Parse a skip, optionally followed by id=2.0.0.0 and drop."""
+    places = [queue.Place(*map(int, word[3:].split("."))) for word in words if word.startswith("id=")]
+    step = queue.SkipStep(group.encode(), item=next(iter(places), None), drops="drop" in words)
+    return queue.SkipItem(pack_name(name), step)
+
+
+def _move_group(name: str, target: str, group: str) -> queue.MoveGroup:
+    return queue.MoveGroup(pack_name(name), pack_name(target), 1000, queue.GroupStep(group.encode()))
 
 
 def _configure(name: str, *options: str) -> queue.Configure:
@@ -213,6 +228,8 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
         lambda name, *fences: queue.HeldClaims(pack_name(name), [*map(int, fences)]),
         _plain,
     ),
+    "queue skip": (_skip, _plain),
+    "queue move_group": (_move_group, _plain),
     "queue configure": (_configure, _plain),
     "topic publish": (_publish, _plain),
     "variable set_with": (lambda *words: _made(variable.Set, words), _plain),
@@ -240,6 +257,10 @@ def _field(word: str, kind: Any) -> Any:
         return _FLAGS[word]
     if kind == Name:
         return pack_name(word)
+    if kind is queue.GroupStep:
+        return queue.GroupStep(word.encode())
+    if kind is queue.Reason:
+        return queue.Reason(message=word.encode())
     if kind == Blobs:
         return _values(word)
     if kind in (Blob, Key):
