@@ -20,9 +20,11 @@ from raftcoord.objects.queue.operations import (
     Ack,
     Claim,
     ClaimMany,
+    ClearGroup,
     Close,
     ConfigureTimed,
     Get,
+    GroupStep,
     Items,
     Move,
     Nack,
@@ -31,6 +33,7 @@ from raftcoord.objects.queue.operations import (
     PutTimed,
     Resume,
     Size,
+    Snooze,
     Summarize,
 )
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map
@@ -306,3 +309,38 @@ def test_copy_keeps_the_order_of_groups_and_their_dead_letters_free(tmp_path, mo
         ((_, fence, claimed, *_),) = cluster.send(ClaimMany([JOBS], 9, []))[1]
         assert claimed == value
         cluster.send(Ack(JOBS, fence))
+
+
+@pytest.mark.parametrize("group", [None, "g"])
+def test_dead_letters_with_one_key_are_exported_and_copied_with_it(tmp_path, group):
+    cluster, dead = Cluster(tmp_path / "store.backup"), pack_name("a/dead")
+    for value in NUMBERS[:2]:
+        options = OptionMap(deliveries_max=1, dead_letters=dead)
+        cluster.send(put_operation(JOBS, [value], options, key="k", once_for=60, group=group))
+        cluster.send(Nack(JOBS, cluster.send(Claim(JOBS))[1][0], 0))
+    cluster.back_up()
+    _, *records = EXPORTERS["queues"](cluster.contents, dead)
+    assert [(each["key"], each["once_for_ms"], each.get("group")) for each in records] == [
+        ("k", 60_000, group)
+    ] * 2
+    cluster.send(Close(dead))
+    assert cluster.copy() == ({"queue": 2, "queue item": 2}, {})
+    assert cluster.send(Move(dead, JOBS, 9))[1] == 2
+    for value in NUMBERS[:2]:
+        _, (fence, claimed, _) = cluster.send(Claim(JOBS))
+        assert claimed == value
+        cluster.send(Ack(JOBS, fence))
+    assert cluster.send(Put(JOBS, NUMBERS[:1], key=pack_name("k")))[1] == 0
+
+
+def test_copy_takes_crashed_and_snoozed_items_but_not_those_of_a_cleared_group(tmp_path):
+    cluster = Cluster(tmp_path / "store.backup")
+    for value, group in zip(NUMBERS, [None, "snoozed", "cleared"], strict=False):
+        cluster.send(put_operation(JOBS, [value], None, group=group))
+    (worker := cluster.harness.open()).send(Claim(JOBS))
+    cluster.harness.expire(worker)
+    fences = [cluster.send(Claim(JOBS))[1][0] for _ in range(3)]
+    cluster.back_up(Snooze(JOBS, fences[1], 60_000), ClearGroup(JOBS, GroupStep(b"cleared")))
+    _, *records = EXPORTERS["queues"](cluster.contents, JOBS)
+    assert [(each["value"], each.get("group")) for each in records] == [(0, None), (1, "snoozed")]
+    assert cluster.copy() == ({"queue": 1, "queue item": 2}, {})
