@@ -128,6 +128,15 @@ class PipeReader:
                 closed.get_loop().call_soon_threadsafe(closed.set_result, None)
 
 
+def is_file_output() -> bool:
+    """Return whether stdout is a file, or a device such as /dev/null, so that no reader can stop early."""
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+        return stat.S_ISREG(mode) or (stat.S_ISCHR(mode) and not sys.stdout.isatty())
+    except (OSError, ValueError):  # stdout is closed, or is an in-memory stream
+        return False
+
+
 def _stdout_pipe() -> int | None:
     if sys.platform == "win32":
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -21,6 +22,9 @@ def start(cluster: LocalCluster, *arguments: str, **options: int) -> subprocess.
     """Start a command with pipes for stdin, stdout and stderr, unless `options` overrides them."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
     return subprocess.Popen([*CLI, "--address", cluster.address, *arguments], text=True, **pipes)  # type: ignore[call-overload,no-any-return]
+
+
+GET_ALL = ("queue", "get", "to a file", "--all")
 
 
 def leave_after(process: subprocess.Popen[str], count: int) -> list[str]:
@@ -69,6 +73,23 @@ def test_cli_queue_get_requeues_item_uncounted_on_stdout_write_error(
         assert get.stderr.read() == "raftcoord: [Errno 28] No space left on device\n"
     with jobs.claim(0) as claim:
         assert (claim.value, claim.deliveries) == ("item", 1)
+
+
+def test_cli_queue_get_all_writes_batches_to_a_file_and_requeues_a_failed_one(cluster, client, tmp_path):
+    jobs, values = Queue("to a file", client=client), [*range(24_999), "last"]
+    for first in range(0, len(values), 5000):
+        jobs.put_many(values[first : first + 5000])
+    if os.path.exists("/dev/full"):
+        with open("/dev/full", "w") as full, start(cluster, *GET_ALL, stdout=full.fileno()) as get:
+            assert get.wait(60) == 1
+        assert jobs.unfinished() == jobs.qsize() == len(values)
+    entries = cluster.status(cluster.leader())["last_index"]
+    for _ in range(2):  # the second run finds the queue empty
+        with open(tmp_path / "items", "a") as file, start(cluster, *GET_ALL, stdout=file.fileno()) as get:
+            assert get.wait(60) == 0
+    assert [*map(json.loads, (tmp_path / "items").read_text().splitlines())] == values
+    assert jobs.unfinished() == 0
+    assert cluster.status(cluster.leader())["last_index"] - entries < 30
 
 
 def test_cli_queue_get_keeps_unread_items_on_ctrl_c(cluster: LocalCluster, client: Client) -> None:

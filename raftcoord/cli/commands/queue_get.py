@@ -6,6 +6,8 @@ Invariants:
   1. An item is removed permanently only after it was printed and read. If the command fails earlier (a closed
      pipe, a full disk, a signal), the item is requeued.
   2. Requeued items return to the head in their original order, and their delivery count is unchanged.
+  3. A pipe or a terminal gets one item at a time, because its reader can stop at any item. A file gets
+     batches.
 """
 
 from __future__ import annotations
@@ -18,11 +20,12 @@ from typing import Any, Final
 
 from raftcoord import CallTimeout, Client, WrongType
 from raftcoord.cli.output import echo_best_effort
-from raftcoord.cli.pipe_reader import PipeReader
-from raftcoord.cli.values import print_value
+from raftcoord.cli.pipe_reader import PipeReader, is_file_output
+from raftcoord.cli.values import print_value, print_values
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by, set_receipt
 from raftcoord.client.typed_values import unpack_all
 from raftcoord.objects.queue.client.handle import Queue as AsyncQueue
+from raftcoord.objects.queue.operations import ALL, Get
 from raftcoord.protocol.values import unpack_value
 
 _LOANS_INITIAL: Final = 8
@@ -46,7 +49,12 @@ class _Loan:
     async def _take(self, queue: AsyncQueue[Any], timeout: float | None, count: int) -> None:
         set_receipt(None)  # the thread that starts this call does not wait for its result
         with accepted_by(self._accept):
-            await queue.get(timeout, count)
+            if count == ALL:  # one request; `get` would take every item before the first is written
+                await queue._call(Get(queue._key, ALL, wait=False), None)
+            else:
+                await queue.get(timeout, count)
+        if not self.blobs.done():
+            self.blobs.set_result([])
 
     async def _accept(self, blobs: list[bytes], is_there: GrantCheck) -> None:
         self.blobs.set_result(blobs)
@@ -123,6 +131,10 @@ def print_all_items(client: Client, name: str, *, raw: bool) -> None:
     """Dequeue and print as many items as the queue holds now. Unread items are requeued."""
     printer, queue = _Printer(client, raw=raw), AsyncQueue[Any](name, client=client.aio)
     remaining = client.run(queue.qsize())
+    if is_file_output():
+        while remaining > 0 and (count := printer.write_loan(client.run(_borrow(queue, 0, ALL)))):
+            remaining -= count
+        return
     batch_size = _LOANS_INITIAL
     largest_bytes = 1
     while remaining > 0:
@@ -156,6 +168,15 @@ class _Printer:
                     loan.ack()
         finally:
             self._client.run(_settle(loans))
+
+    def write_loan(self, loan: _Loan) -> int:
+        """Write all items of a loan at once, and return their number. If that fails, requeue them."""
+        try:
+            print_values(items := self._unpack_items(loan), raw=self._raw)
+            loan.ack()
+        finally:
+            self._client.run(_settle([loan]))
+        return len(items)
 
     def _unpack_items(self, loan: _Loan) -> list[Any]:
         try:

@@ -175,7 +175,8 @@ def test_cli_queue_get_prints_undecodable_item_as_base64(
     items = [pack_value("a"), of_a_newer_release, pack_value("b")]
 
     def take(request: Any) -> list[Any]:
-        return ok(request, [items.pop(0) for _ in range(request.operation.count)])
+        count = request.operation.count
+        return ok(request, [items.pop(0) for _ in range(count if count > 0 else len(items))])
 
     async def scenario() -> int:
         answers = {queues.Size: lambda request: ok(request, 3), queues.Get: take}
@@ -217,7 +218,7 @@ def test_cli_queue_get_acks_item_on_ctrl_c_only_if_it_was_read(
 
 
 def test_cli_queue_get_reports_denied_size_check_instead_of_empty_queue(
-    capfd: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     sizes = iter([lambda request: ok(request, 3)])
 
@@ -230,7 +231,7 @@ def test_cli_queue_get_reports_denied_size_check_instead_of_empty_queue(
             return await asyncio.to_thread(run, ["--address", peer.address, "queue", "get", "q", "--all"])
 
     assert asyncio.run(scenario()) == 1
-    assert "the token is gone" in capfd.readouterr().err
+    assert "the token is gone" in capsys.readouterr().err
 
 
 def test_cli_up_always_restarts_replica_that_crashes_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
