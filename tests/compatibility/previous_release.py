@@ -37,6 +37,10 @@ MOVED: Final = {
 }
 # The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
 UPGRADE_STEPS: Final = {
+    "tests/integration/test_variable_schema_changes.py": (
+        '"_reported", set())',
+        '"_reported", set(), False)',
+    ),
     "raftcoord/server/config/settings.py": ('] = "manual"', '] = "auto"'),  # `bootstrap`
     "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
 }

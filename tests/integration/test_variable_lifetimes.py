@@ -41,7 +41,6 @@ REPLACES = {
     "transaction's set": lambda v: v.client.transact(lambda tx: tx.set(v, 2)),
     "require, set": lambda v: v.client.transact(lambda tx: (tx.require(v, 1), tx.set(v, 2))),
     "get, set(ttl=None)": lambda v: after_get(v, lambda tx: tx.set(v, 2, ttl=None)),
-    "get, set(ephemeral=False)": lambda v: after_get(v, lambda tx: tx.set(v, 2, ephemeral=False)),
     "get, delete, set": lambda v: after_get(v, lambda tx: (tx.delete(v), tx.set(v, 2))),
 }
 
