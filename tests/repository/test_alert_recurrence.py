@@ -56,6 +56,8 @@ FAULTS = {
     "QueueStalled": {"queue_stalled": "0 1"},
     "QueueGroupBlocked": {"queue_blocked_groups": "0 1"},
     "QueueBacklog": {"queue_oldest_ready_seconds": "3600 3601"},
+    "UnlistedQueueStalled": {'unlisted_queues state="stalled"': "0 1"},
+    "UnlistedGroupBlocked": {'unlisted_queues state="blocked"': "0 1"},
     "SchedulesLate": {"schedules_late_seconds": "300 301"},
     "ConnectionsNearLimit": {"connections_used_ratio": "0.89 0.9"},
     "ClientsRefused": {"refusals_total": "+0 +0.125"},

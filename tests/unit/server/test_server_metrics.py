@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from prometheus_client import generate_latest
 
 from raftcoord import aio
+from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.operations import ClaimLabelled, Nack
+from raftcoord.objects.queue.replica.serving import OUTCOMES
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
-from raftcoord.protocol.values import NAME_BYTES_MAX
+from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name
+from raftcoord.server.ops import queue_metrics
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 from tests.support.autojump_loop import let_pass, until
+from tests.support.machine_harness import snapshot
+from tests.support.machine_replica import harness_at
 from tests.support.server_harness import NAME, VALUE, RawClient, serving
 
 
@@ -141,6 +148,95 @@ async def test_queue_metrics_count_parked_items_and_blocked_groups(tmp_path: Pat
         assert seen() == [3, 1, 1]
         await claim.ack()
         assert seen() == [3, 2, 0]
+
+
+async def test_queue_metrics_count_each_outcome_although_the_empty_queue_is_deleted(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path, metrics_queues="shop/jobs") as server,
+        aio.Client(server.config.listen, namespace="shop", set_as_default=False) as client,
+    ):
+
+        def seen() -> dict[str, float]:
+            families = make_registry(server.observe, str(tmp_path)).collect()
+            [family] = [each for each in families if each.name == "raftcoord_queue_outcomes"]
+            assert {each.labels["queue"] for each in family.samples} == {"shop/jobs"}
+            return {each.labels["outcome"]: each.value for each in family.samples}
+
+        assert seen() == dict.fromkeys(OUTCOMES, 0)
+        jobs = aio.Queue("jobs", client=client)
+        await jobs.put_many(range(3))
+        for claim in await jobs.claim_many(3):
+            await claim.ack()
+        await jobs.configure(deliveries_max=2, dead_letter="dead", retry_delay=0)
+        await jobs.put_many(["fails", "is rejected"])
+        for _ in range(2):
+            await (await jobs.claim()).nack()
+        for _ in range(4):
+            await (await jobs.claim()).snooze(0)
+        await (await jobs.claim()).reject("gone")
+        counts = {"acked": 3, "failed": 2, "snoozed": 4, "rejected": 1, "dead_lettered": 2, "dropped": 0}
+        assert seen() == counts
+
+
+def test_queue_metrics_see_blocked_groups_after_the_replica_has_loaded_a_snapshot() -> None:
+    harness = harness_at()
+    watched = queue_metrics.WatchedQueues("listed", harness.machine, SimpleNamespace(now=float))
+    harness.let_pass(1000)
+    worker = harness.open()
+    harness.machine.restore([snapshot(harness.machine)])
+    for name in map(pack_name, ("listed", "other")):
+        worker.send(put_operation(name, [b"\x01", b"\x02"], None, group="g"))
+        worker.send(Nack(name, worker.send(ClaimLabelled(name))[1][0], 3_600_000))
+    assert (watched.collect()[0].blocked_groups, watched.count_unlisted()) == (1, {"blocked": 1})
+
+
+def unlisted_queues(server: ReplicaServer) -> tuple[float, ...]:
+    """Scrape once, and return the numbers of stalled and of blocked queues."""
+    families = make_registry(server.observe, ".").collect()
+    [family] = [each for each in families if each.name == "raftcoord_unlisted_queues"]
+    return tuple(sample.value for sample in family.samples)
+
+
+async def test_stuck_queues_that_are_not_listed_are_counted_without_their_names(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path, metrics_queues="listed") as server,
+        aio.Client(server.config.listen, set_as_default=False) as client,
+    ):
+        names = "listed", "secret stalled", ("shop", 7)
+        listed, stalled, blocked = (aio.Queue(name, client=client) for name in names)
+        for jobs in (listed, stalled):
+            await jobs.put_many(["hangs", "waits"])
+        claims = [await listed.claim(), await stalled.claim()]
+        await blocked.put_many(["fails", "waits"], group="secret group")
+        assert unlisted_queues(server) == (0, 0)
+        await (await blocked.claim()).nack(delay="1h")
+        await let_pass(70)
+        assert unlisted_queues(server) == (1, 1)
+        assert b"secret " not in generate_latest(make_registry(server.observe, str(tmp_path)))
+        await blocked.pause()
+        assert unlisted_queues(server) == (1, 0)
+        await blocked.resume()
+        for claim in claims:
+            await claim.ack()
+        assert unlisted_queues(server) == (0, 1)
+        await blocked.delete()
+        assert unlisted_queues(server) == (0, 0)
+
+
+async def test_scrapes_take_turns_with_many_unlisted_queues_and_do_not_flap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_metrics, "SCAN_COST_MAX", 2 * 4 * 11)  # four of these queues in each half
+    async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+        queues = [aio.Queue(f"q{number}", client=client) for number in range(10)]
+        for jobs in queues:
+            await jobs.put_many(["fails", "waits"], group="g")
+            await (await jobs.claim()).nack(delay="1h")
+        assert [unlisted_queues(server)[1] for _ in range(6)] == [4, 8, 10, 10, 10, 10]
+        for jobs in queues:
+            await jobs.delete()
+        assert unlisted_queues(server)[1] == 5
+        assert unlisted_queues(server)[1] == 0
 
 
 async def test_backup_age_metric_tracks_newest_backup(tmp_path: Path) -> None:
