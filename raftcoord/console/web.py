@@ -27,7 +27,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from raftcoord.console.api import Api, ApiHandler
-from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.errors import Indeterminate, RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls
 
 BODY_BYTES_MAX: Final = 1024 * 1024
@@ -115,6 +115,11 @@ class _Handler(BaseHTTPRequestHandler):
             kind, content = handler(self.server.checked_path(self.path, self.headers.get("Host")))
         except HttpError as http_error:
             status, (kind, content) = http_error.status, _json({"error": str(http_error)})
+        except Indeterminate as error:  # the page then says that a write may still happen
+            status, (kind, content) = (
+                HTTPStatus.GATEWAY_TIMEOUT,
+                _json({"error": escape_controls(str(error))}),
+            )
         except (RaftcoordError, ValueError, TypeError, RecursionError) as error:
             status, (kind, content) = HTTPStatus.BAD_REQUEST, _json({"error": escape_controls(str(error))})
         self.send_response(status)

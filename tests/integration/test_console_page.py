@@ -5,14 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
-import shlex
-import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,22 +16,10 @@ import pytest
 from raftcoord import Admin, Client, Lock, LockLost, Pub, Queue, RaftcoordError, Schedule, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.browser import CHROMIUM, Browser
+from tests.integration.console_page import click, element_with_text, page_of, show_view, text_of
 from tests.integration.processes import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
-
-
-@contextlib.contextmanager
-def page_of(cluster: LocalCluster) -> Iterator[str]:
-    """Run `raftcoord ui` and yield the URL that it prints."""
-    command = [sys.executable, "-m", "raftcoord.cli", "--address", cluster.address, "ui", "--no-browser"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout is not None
-            yield re.findall(r"http://\S+", process.stdout.readline())[0]
-        finally:
-            process.send_signal(signal.SIGINT)
-            assert process.wait(60) == 0
 
 
 def test_web_ui_is_keyboard_operable_and_escapes_user_data(
@@ -115,29 +99,6 @@ def test_web_ui_is_keyboard_operable_and_escapes_user_data(
         assert browser.run("document.documentElement.scrollWidth") == 360
         assert browser.run("document.title") == "raftcoord"
     lock.release()
-
-
-def text_of(selector: str) -> str:
-    """Return a JavaScript expression for an element's visible text."""
-    return f"document.querySelector({json.dumps(selector)}).innerText"
-
-
-def element_with_text(selector: str, text: str) -> str:
-    """Return a JavaScript expression for the first visible element with this text."""
-    found = f"[...document.querySelectorAll({json.dumps(selector)})]"
-    return f"{found}.find((one) => one.checkVisibility() && one.innerText === {json.dumps(text)})"
-
-
-def click(browser: Browser, selector: str, text: str) -> None:
-    """Wait for a visible element with this text, and click it."""
-    match = element_with_text(selector, text)
-    browser.until(match)
-    browser.run(f"{match}.click()")
-
-
-def show_view(browser: Browser, title: str) -> None:
-    click(browser, "header nav a", title)
-    browser.until(f"!document.querySelector('#{title.lower()}').hidden")
 
 
 def labels_of(selector: str) -> str:
@@ -326,7 +287,9 @@ def test_web_ui_fits_phone_screen_with_long_lists(
             assert browser.run(f"document.querySelector('#{title.lower()}').offsetTop") < 800 / 3
 
 
-def test_web_ui_truncates_long_name_and_shows_it_on_hover(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_web_ui_truncates_the_middle_of_a_long_name_and_shows_it_on_hover(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     name = "a long client name " * 6 + "end"
     cell = "document.querySelector('#locks td[data-title=Holder] .written')"
     with (
@@ -337,7 +300,9 @@ def test_web_ui_truncates_long_name_and_shows_it_on_hover(cluster: LocalCluster,
     ):
         browser.open(f"{url}#/locks")
         browser.until(f"{cell}?.title === {json.dumps(name)}")
-        assert browser.run(f"{cell}.scrollWidth > {cell}.clientWidth")
+        start = f"{cell}.querySelector('.start')"
+        assert browser.run(f"{start}.scrollWidth > {start}.clientWidth")
+        assert browser.run(f"{cell}.scrollWidth <= {cell}.clientWidth")  # so the end is visible
         assert browser.run(f"{cell}.closest('tr').offsetHeight < 3 * {cell}.offsetHeight")
         browser.run("document.querySelector('#locks tbody button').click()")
         browser.until(f"{text_of('dialog')}.includes({json.dumps(name)})")
@@ -627,39 +592,3 @@ def test_web_ui_says_that_a_process_which_holds_the_gil_is_busy(tmp_path: Path) 
             assert browser.run(text_of("#verdict")) == "Cluster healthy"
         finally:
             solver.kill()
-
-
-def test_web_ui_counts_parked_items_and_leads_from_a_blocked_group_to_its_command(
-    raftcoord: Run, tmp_path: Path
-) -> None:
-    hostile = "<img src=x onerror=document.title='owned'>"
-    with (
-        LocalCluster(1) as cluster,
-        Client(cluster.address, session_ttl="1m", set_as_default=False) as client,
-        page_of(cluster) as url,
-        Browser(tmp_path / "profile") as browser,
-    ):
-        orders = Queue("orders", client=client)
-        orders.put_many([hostile, "paid", "shipped"], group=hostile)
-        claim = orders.claim()
-        browser.open(f"{url}#/queues")
-        browser.until(rf"/orders\s+Active/.test({text_of('#queues')})")
-        assert browser.run(text_of("#queues td[data-title=Parked]")) == "2"
-        claim.nack(delay="1h", reason="bad address")
-        browser.until(rf"/orders\s+Blocked group/.test({text_of('#queues')})")
-        show_view(browser, "Overview")
-        click(browser, "#stalled button", "Show how to unblock it")
-        browser.until("document.querySelector('#queue .notice')")
-        notice = browser.run(text_of("#queue .notice"))
-        assert (notice.count(hostile), "bad address" in notice) == (2, True)
-        assert browser.run(text_of("#queue .summary tbody")).split() == [
-            *hostile.split(),
-            "Blocked",
-            "2",
-            "1",
-        ]
-        command = browser.run("[...document.querySelectorAll('#queue .notice code')].at(-1).innerText")
-        assert raftcoord(*shlex.split(command)[1:]).code == 0
-        browser.until("!document.querySelector('#queue .notice')")
-        assert [item.value for item in orders.items() if not item.is_parked] == ["paid"]
-        assert browser.run("document.title") == "raftcoord"

@@ -6,7 +6,7 @@ import "./clients.js";
 import { find } from "./dom.js";
 import { showLocks } from "./locks.js";
 import { followObject } from "./object.js";
-import { showDisconnected, showOverview } from "./overview.js";
+import { showDisconnected, showOverview, showStale } from "./overview.js";
 import { get, poller, refresh } from "./polling.js";
 import { route } from "./route.js";
 import { showSchedules } from "./schedules.js";
@@ -15,19 +15,28 @@ import { showTopics } from "./topics.js";
 import "./usage.js";
 import { showPrefix } from "./variables.js";
 
+const STALE_MS = 8000; // without a response; an outage alone delays one by up to about 6 s
+let askedAt = null; // when the page began to wait for a response, including polls that it has since aborted
+setInterval(() => askedAt !== null && !document.hidden && performance.now() - askedAt >= STALE_MS && showStale(), 1000);
+
 const sections = [...document.querySelectorAll("main > section")];
 
 poller(
   () => true,
   async (signal) => {
+    askedAt ??= performance.now();
     const seen = await get("overview", {}, signal);
+    askedAt = null;
     showOverview(seen);
     if (seen.refusal) return; // the tables keep their previous contents
     showLocks(seen.held, seen.stalls);
     showSchedules(seen.schedules);
     showTopics(seen.topics);
   },
-  showDisconnected,
+  (error) => {
+    askedAt = null;
+    showDisconnected(error);
+  },
 );
 
 function follow() {

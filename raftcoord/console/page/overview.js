@@ -1,9 +1,9 @@
 // The Overview: the verdict with its reasons and next steps, the replicas, and the cluster's charts.
 
 import { chart, draw, interrupt, markLeaderChange, record } from "./charts.js";
-import { badge, command, facts, failure, find, make, prose, show, written } from "./dom.js";
+import { badge, command, facts, find, make, prose, show, written } from "./dom.js";
 import { addEvent } from "./events.js";
-import { bytes, duration, milliseconds, number, plural } from "./format.js";
+import { bytes, clock, duration, milliseconds, number, plural } from "./format.js";
 
 export const OLD_S = 5; // data that is more stale than this is flagged, and not plotted
 
@@ -105,12 +105,20 @@ function stalenessOf({ refusal, age_s: ageS }) {
   return ageS >= OLD_S ? `Objects come from a replica whose data is ${duration(ageS)} old.` : "";
 }
 
+/** Show a warning about the data, or none, on the page and in the details panel that may cover it. */
+function showStaleness(tone, text) {
+  document.body.classList.toggle("stale", tone === "bad");
+  for (const element of document.querySelectorAll("#staleness, .staleness")) {
+    show(element, text, () => text && make("p", { class: `notice ${tone}` }, prose(text)));
+  }
+}
+
 export function showOverview(seen) {
   const { status, replicas } = seen;
   const verdict = VERDICTS[seen.verdict] ?? ["bad", seen.verdict];
   document.body.classList.toggle("denied", seen.verdict === "Access denied"); // hides everything but the verdict
   showVerdict(verdict, summaryOf(status, replicas), seen.problems);
-  show(find("#staleness"), stalenessOf(seen), (text) => text && make("p", { class: "notice warn" }, written(text)));
+  showStaleness("warn", stalenessOf(seen));
   show(find("#health .replicas"), replicas, (rows) => rows.map(replicaCard));
   recordSamples(seen);
   recordEvents(seen, verdict);
@@ -119,9 +127,16 @@ export function showOverview(seen) {
   draw();
 }
 
-export function showDisconnected(error) {
+function showUnknown(title, reason) {
   interrupt();
   draw();
-  showVerdict(["bad", "Disconnected"], "The state of the cluster is unknown.", []);
-  show(find("#staleness"), error.message, failure);
+  showVerdict(["bad", title], "The state of the cluster is unknown.", []);
+  showStaleness("bad", reason);
+}
+
+export const showDisconnected = (error) => showUnknown("Disconnected", error.message);
+
+export function showStale() {
+  const age = previous ? `This data is stale: it is from ${clock(previous.time)}. ` : "";
+  showUnknown("Stale data", `${age}\`raftcoord ui\` is not responding. If it was suspended with Ctrl-Z, resume it with \`fg\`.`);
 }

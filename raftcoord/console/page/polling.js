@@ -1,12 +1,13 @@
 // Requests to the endpoints in `api.py`. Polling pauses while the page is hidden, and backs off when it is costly.
 
-import { failure, invalidate, make, show } from "./dom.js";
+import { failure, invalidate, make, prose, show } from "./dom.js";
 
 const PAUSE_MS = 2000; // minimum delay between polls
 const PAUSE_MS_MAX = 10_000;
 const SHARE = 5; // back off to this multiple of the poll duration, ignoring a single slow poll
 const BYTES_A_MS = 100; // read budget, so that large values are polled less often
 const TYPING_MS = 200;
+const SLOW_WRITE_MS = 500;
 
 async function request(path, options) {
   const response = await fetch(`api/${path}`, options).catch((error) => {
@@ -14,14 +15,42 @@ async function request(path, options) {
   });
   const body = await response.json();
   options.signal?.throwIfAborted();
-  if (!response.ok) throw new Error(body.error);
+  if (!response.ok) throw Object.assign(new Error(body.error), { isDefinite: response.status < 500 });
   return body;
 }
 
 export const get = (endpoint, values, signal) => request(`${endpoint}?${new URLSearchParams(values)}`, { signal });
 
-export const post = (endpoint, values) =>
-  request(endpoint, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(values) });
+const slowWrites = new Set();
+let lateOutcome = null; // the tone and text for a slow or failed write, until it is dismissed or another write begins
+
+/** Show unconfirmed writes on the page and in the details panel, because the user may have left the control that began them. */
+function showWrites(outcome = lateOutcome) {
+  lateOutcome = outcome;
+  const dismiss = () => make("button", { type: "button", onclick: () => showWrites(null) }, "Dismiss");
+  for (const element of document.querySelectorAll(".unconfirmed")) {
+    show(element, [slowWrites.size, outcome], () => [
+      slowWrites.size > 0 && make("p", { class: "notice warn" }, "Your change is not confirmed yet. The write may still happen, even if you cancel or close this page."),
+      outcome && make("p", { class: `notice ${outcome[0]}` }, prose(outcome[1]), " ", dismiss()),
+    ]);
+  }
+}
+
+export async function post(endpoint, values) {
+  showWrites(null);
+  const timer = setTimeout(() => slowWrites.add(timer) && showWrites(), SLOW_WRITE_MS);
+  try {
+    return await request(endpoint, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(values) });
+  } catch (error) {
+    if (!error.isDefinite) lateOutcome = ["warn", "Your change was not confirmed. The write may have happened, or may still happen, so check before you repeat it."];
+    else if (slowWrites.has(timer)) lateOutcome = ["bad", `Your change failed: ${error.message}`];
+    throw error;
+  } finally {
+    clearTimeout(timer);
+    slowWrites.delete(timer);
+    showWrites();
+  }
+}
 
 const pollers = [];
 
@@ -104,6 +133,10 @@ export function paged(element, endpoint, values, content) {
       }
       const { rows, rest, size_bytes: readBytes } = await get(endpoint, { ...values(), place: places.at(-1) }, signal);
       const page = places.length;
+      if (page > 1 && !rows.length && !rest) {
+        places = [""]; // the page's rows are gone, but earlier pages may have some
+        return again();
+      }
       show(element, { rows, rest, page }, () => [
         content(rows),
         (rest || page > 1) &&

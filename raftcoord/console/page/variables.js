@@ -28,7 +28,7 @@ const poll = paged(
   () => (isShown("variables") ? { begin: route().prefix } : null),
   (rows) => {
     if (rows.length) return variableTable(rows);
-    return route().prefix ? empty("No variables with this prefix", "Prefixes are case-sensitive.") : empty("No variables", "Set one with `raftcoord set NAME VALUE`.");
+    return route().prefix ? empty("No variables with this prefix", "Prefixes are case-sensitive.") : empty("No variables", "Set one with `raftcoord variable set NAME VALUE`.");
   },
 );
 
@@ -56,7 +56,8 @@ function editor(row, draft) {
   const save = make("button", { type: "button", class: "primary" }, "Save");
   save.addEventListener("click", async () => {
     save.disabled = true;
-    await post("set", { key: row.key, revision: row.revision, text: text.value }).then(draft.end, draft.fail);
+    const ended = () => text.isConnected && draft.end(); // after a Cancel, another edit may have begun
+    await post("set", { key: row.key, revision: row.revision, text: text.value }).then(ended, draft.fail);
     save.disabled = false;
   });
   return [text, make("div", { class: "actions" }, save, make("button", { type: "button", onclick: draft.end }, "Cancel"))];

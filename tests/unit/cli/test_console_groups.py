@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftcoord import CallTimeout, aio
+from raftcoord import CallTimeout, Conflict, aio
 from raftcoord.cli.app import run
 from raftcoord.cli.commands.top import _fetch, _render_to_fit
 from raftcoord.console import groups
@@ -25,6 +25,7 @@ from raftcoord.console.groups import GroupScanner
 from raftcoord.console.queue_diagnosis import diagnose
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.queue.replica import blocking
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.autojump_loop import let_pass
 from tests.support.blocked_clients import Stage, staged
 
@@ -117,7 +118,7 @@ async def test_command_whose_item_was_retried_meanwhile_points_to_the_status(
     operator: Operator, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await poison(orders := await operator.queue())
-    command = await operator.command(VIEWS[0], "delete it")
+    command = await operator.command(VIEWS[0], "retry the item now")
     assert await orders.reschedule("1h", id=(await orders.groups())[0].blocked_by.id)
     assert await asyncio.to_thread(run, shlex.split(command)[1:]) == 1
     assert "queue status orders` again" in capsys.readouterr().err
@@ -146,8 +147,9 @@ async def test_command_unblocks_a_group_behind_a_retry_and_is_safe_to_repeat(
     ("options", "purposes", "values"),
     [
         ({}, ["end it and retry the item"], ["hangs", "paid"]),
-        ({}, ["delete it next", "delete it"], ["paid"]),
-        ({"deliveries_max": 1}, ["end it and drop the item"], ["paid"]),
+        ({}, ["delete it"], ["paid"]),
+        ({"dead_letter": "dead"}, ["dead-letter it"], ["paid"]),
+        ({"deliveries_max": 1, "dead_letter": False}, ["end it and drop the item"], ["paid"]),
         ({"deliveries_max": 1, "dead_letter": "dead"}, ["end it and dead-letter the item"], ["paid"]),
     ],
 )
@@ -172,6 +174,43 @@ async def test_commands_unblock_a_group_behind_a_hung_job_and_are_safe_to_repeat
             assert {await operator.follow(command) for command in followed} == {1}
 
 
+@pytest.mark.parametrize("view", VIEWS)
+async def test_group_that_snoozes_without_end_is_blocked_and_its_command_outlasts_further_snoozes(
+    operator: Operator, view: str
+) -> None:
+    orders = await operator.queue()
+    await orders.put_many(["throttled", "paid"], group="order-7")
+
+    async def snooze(times: int) -> None:
+        for _ in range(times):
+            await (await orders.claim()).snooze("5s")
+
+    await snooze(11)
+    assert "is blocked" not in await operator.text(view)
+    await snooze(1)
+    assert 'is blocked by "throttled": snoozed for 1 min, retry in' in await operator.text(view)
+    command = await operator.command(view, "delete it")
+    await snooze(2)
+    assert [await operator.follow(command) for _ in range(2)] == [0, 1]
+    assert await waiting(orders) == [("paid", False)]
+
+
+async def test_commands_unblock_a_group_before_cluster_version_10(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with staged(tmp_path, release=Release("0.16.0", THIS_RELEASE.first_releases[:9])) as stage:
+        operator = Operator(stage, capsys)
+        orders = await operator.queue()
+        await orders.put_many(["hangs", "paid"], group="order-7")
+        hung = await orders.claim()
+        await let_pass(65)
+        assert (await operator.web_rows())[0]["groups"][0]["skip"] is None
+        for purpose in ("delete it next", "delete it"):
+            command = await operator.command(VIEWS[0], purpose)
+            assert [await operator.follow(command) for _ in range(2)] == [0, 1]
+        assert (hung.value, await waiting(orders)) == ("hangs", [("paid", False)])
+
+
 @pytest.mark.parametrize("view", VIEWS[1:])
 @pytest.mark.parametrize(("name", "namespace"), [("-my orders ", None), ("$(orders)", "shop")])
 async def test_command_reaches_a_queue_with_an_awkward_name(
@@ -188,7 +227,7 @@ async def test_control_characters_are_escaped_and_never_part_of_a_command(operat
     await (await orders.claim()).nack(delay="1h", reason="bad\x1b[2J")
     for text in (await operator.text("top"), await operator.text("web UI")):
         assert '"two\\nlines\\u001b[2J" (1 parked) is blocked by "[bold]' in text
-        assert not re.search("\x1b|queue cancel", text)
+        assert not re.search("\x1b|queue (cancel|skip)", text)
 
 
 async def test_json_has_the_groups_and_does_not_call_their_queue_stopped(operator: Operator) -> None:
@@ -216,6 +255,37 @@ async def test_take_back_and_web_ui_say_what_holds_a_group(operator: Operator) -
         "queue", "take-back", "orders", str(claim.fence)
     )
     assert [row["status"]["group_limit"] for row in await operator.web_rows()] == [2]
+
+
+async def test_blocked_groups_beyond_those_shown_are_counted_and_the_largest_come_first(
+    operator: Operator,
+) -> None:
+    orders = await operator.queue()
+    for size in range(2, 27):
+        await orders.put_many(range(size), group=f"size {size}")
+        await (await orders.claim()).nack(delay="1h")
+    status = await operator.text("queue status")
+    assert re.findall(r'Group "size (\d+)"', status) == ["26", "25", "24", "23", "22"]
+    assert re.findall(r"and (\d+) more blocked groups", status) == ["20"]
+    [row] = await operator.web_rows()
+    assert (row["blocked_count"], row["groups"][0]["name"]) == (25, "size 26")
+
+
+async def test_web_ui_refuses_to_requeue_shared_dead_letters_and_names_the_command(
+    operator: Operator,
+) -> None:
+    orders, mail = [await operator.queue(name, dead_letter="dead") for name in ("orders", "mail")]
+    for queue in (orders, mail):
+        await queue.put(1)
+        await (await queue.claim()).reject("gone")
+    viewer = await operator.stage.viewer()
+    viewer.commands = CommandFormatter(operator.address)
+    [key] = [row["key"] for row in await operator.web_rows() if row["name"] == "orders"]
+    with pytest.raises(Conflict, match="'mail' shares") as caught:
+        await Api(viewer).write_handlers["put_back"](key, 2)
+    assert await orders.qsize() == 0
+    assert await operator.follow(str(caught.value).split("`")[1]) == 0
+    assert await orders.qsize() == 2
 
 
 async def test_diagnosis_does_not_page_through_parked_items(operator: Operator) -> None:

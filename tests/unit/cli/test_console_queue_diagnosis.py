@@ -111,6 +111,58 @@ async def test_outage_behind_a_backlog_shows_its_error_and_no_command_that_disca
         assert ("recent failure" in text, status["failure"]) == (False, None)
 
 
+@pytest.mark.parametrize("retry_delay", [0, "1s"])
+async def test_queue_is_failing_while_one_job_keeps_failing_even_if_others_succeed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], retry_delay: Any
+) -> None:
+    async with staged(tmp_path) as stage:
+        client = await stage.client("worker", session_ttl="1h")
+        jobs = aio.Queue[int]("jobs", client=client, retry_delay=retry_delay)
+
+        async def check(failures: int) -> None:
+            text, status = await seen_by_operator(stage, capsys)
+            assert (text.startswith("Failing"), status["failures"]) == (bool(failures), failures)
+            assert not failures or (f"has failed {failures} times" in text and "take-back" not in text)
+
+        await jobs.put(0)
+        await fail(jobs, 4)
+        await check(0)
+        await fail(jobs, 1)
+        await check(5)
+        await jobs.put(1, priority=9)
+        await (await jobs.claim()).ack()
+        await check(5)
+        await fail(jobs, 1)
+        async with jobs.claim():
+            await check(6)
+        await check(0)
+
+
+async def test_failed_job_that_no_worker_takes_lacks_a_consumer(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with staged(tmp_path) as stage:
+        jobs = aio.Queue[int]("jobs", client=await stage.client("worker", session_ttl="1h"), retry_delay=0)
+        await jobs.put(0)
+        await fail(jobs, 5)
+        await let_pass(61)
+        text, status = await seen_by_operator(stage, capsys)
+        assert (text.startswith("No consumers"), status["failures"]) == (True, 0)
+
+
+async def test_queue_status_does_not_ask_for_consumers_of_a_dead_letter_queue(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with staged(tmp_path) as stage:
+        mail = aio.Queue[int](
+            "mail", client=await stage.client("worker"), deliveries_max=1, dead_letter="jobs"
+        )
+        await mail.put(0)
+        await fail(mail, 1)
+        text, _ = await seen_by_operator(stage, capsys)
+        assert text.startswith("Dead letters: this queue holds the failed items of mail.")
+
+
 async def test_queue_status_finds_a_failure_behind_old_dead_letters_and_escapes_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
