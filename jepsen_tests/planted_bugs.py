@@ -23,6 +23,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("reader_beside_writer", "rwlock", (), 8, 1),
     ("semaphore_overbooked", "semaphore", (), 8, 1),
     ("latch_forgotten_when_open", "barrier", (), 8, 1),
+    ("barrier_calls_no_roll", "barrier", (), 12, 1),
     ("cancel_overtakes_its_wait", "barrier", ("pause",), 10, 1),
     ("cancel_overtakes_its_wait", "register", ("pause",), 10, 1),
     ("cancelled_wait_stays_queued", "queue", (), 8, 1),

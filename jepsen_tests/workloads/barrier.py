@@ -1,10 +1,14 @@
 """Barrier workload: no client passes a barrier alone, and latches and events are linearizable.
 
-It also runs the probes of `ready.py`.
+Parties in different processes meet through the roll call. Every few seconds, a worker also kills a waiting
+party and takes its place, which must not open the barrier. The workload also runs the probes of `ready.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
@@ -22,6 +26,14 @@ COUNT: Final = 8
 WAIT_S: Final = 0.4
 FINAL_WAIT_S: Final = 4.0  # for latches and events that are already open
 _INVITATION: Final = "party-at-barrier"  # a file in the clients' shared directory
+RESTART_EVERY_S: Final = 4  # in the whole run, because it starts a process
+_ROLL_CALL_SINCE: Final = 10  # workers of the previous release lack the package's constant
+_PARTY: Final = """
+import sys, raftcoord
+address, namespace, name, ttl_s = sys.argv[1:]
+with raftcoord.Client(address, namespace=namespace or None, session_ttl=float(ttl_s)):
+    raftcoord.Barrier(name, 2).wait(timeout=10)
+"""
 _LATCH: Final = frozenset({"count_down", "count", "latch_wait"})
 _EVENT: Final = frozenset({"set_event", "clear_event", "is_set", "event_wait"})
 
@@ -33,7 +45,9 @@ class Barrier:
 
     async def step(self, worker: Worker) -> None:
         choice = worker.rng.random()
-        if choice < 0.2:
+        if choice < 0.02:
+            await _restart_party(worker)
+        elif choice < 0.2:
             await _use_barrier(worker)
         elif choice < 0.4:
             await ready.probe(worker)
@@ -58,6 +72,7 @@ class Barrier:
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from _check_barrier([call for call in calls if call.f == "barrier_wait"])
+        yield from _check_restarts([call for call in calls if call.f == "restarted_wait"])
         yield from ready.check_probes(calls)
         definite = ready.definite_refusals(calls)
         for key, key_calls in group_by_key(calls, _LATCH).items():
@@ -100,6 +115,36 @@ async def _wait_at_barrier(worker: Worker) -> None:
     )
     if not left.is_ok:  # the barrier is now broken for all parties
         await worker.call("reset_barrier", BARRIER, None, worker.objects.invoke(barrier.reset))
+
+
+async def _restart_party(worker: Worker) -> None:
+    """Kill a process that waits at a new barrier, and wait there as its restarted process would."""
+    key, ask = f"restart{int(worker.elapsed_s // RESTART_EVERY_S)}", worker.objects.invoke
+    barrier = await worker.objects.make_handle("Barrier", PARTIES, key)
+    client = getattr(barrier.client, "aio", barrier.client)
+    if (client.cluster_version or 0) < _ROLL_CALL_SINCE:
+        return
+    try:
+        (worker.shared_dir / key).touch(exist_ok=False)  # succeeds for only one worker
+    except FileExistsError:
+        return
+    arguments = client.address, client.namespace or "", key, str(worker.session_ttl_s)
+    party = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", _PARTY, *arguments, stderr=asyncio.subprocess.DEVNULL
+    )
+    until_s, has_arrived = worker.elapsed_s + RESTART_EVERY_S, False
+    try:
+        while not has_arrived and party.returncode is None and worker.elapsed_s < until_s:
+            await asyncio.sleep(0.1)
+            status = await worker.call("barrier_status", key, None, ask(barrier.status))
+            has_arrived = status.is_ok and status.result.waiting > 0
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            party.kill()
+        await party.wait()
+    if has_arrived:
+        await worker.call("restarted_wait", key, None, ask(barrier.wait, timeout=WAIT_S))
+    await worker.call("reset_barrier", key, None, ask(barrier.reset))
 
 
 async def _use_latch(worker: Worker) -> None:
@@ -149,6 +194,13 @@ def _check_barrier(waits: Sequence[Call]) -> Iterable[Problem]:
                 text = f"{call} left before {PARTIES} parties had arrived"
                 yield Problem(what="barriers", text=text, calls=[call])
                 return
+
+
+def _check_restarts(waits: Sequence[Call]) -> Iterable[Problem]:
+    """Yield each restarted party that passed. A call that is sent after its timeout holds no roll call."""
+    for call in waits:
+        if call.type == "ok" and (call.returned_at or 0) - call.called_at < WAIT_S * 1e9:
+            yield Problem(what="barriers", text=f"{call} passed with a killed party", calls=[call])
 
 
 def _check_open_latch(calls: Sequence[Call], definite: set[int]) -> Iterable[Problem]:

@@ -317,6 +317,7 @@ class Oracle:
 
     def _record_versions(self) -> None:
         versions, now = self._versions, {key: self.model.state(key) for key in self.model.object_keys()}
+        now |= self.model.remains()
         for key in {**versions, **now}:
             state = now.get(key)
             history = versions.setdefault(key, [])
@@ -365,7 +366,9 @@ class Oracle:
         if code in _NON_FINAL_CODES or is_too_new:
             return
         where = f"{name_of(type(operation))} session {key[0]} sequence {key[1]}"
-        if code == Code.STALE:
+        # A party that is cancelled right after its response has arrived may confirm it before it leaves.
+        is_confirmed = isinstance(operation, Leave) and (key[0], operation.target) in self.final_results
+        if code == Code.STALE and not is_confirmed:
             raise Violation("once", f"{where} is still awaited, but was rejected as a stale duplicate")
         response = (code, payload)
         final = self.final_results.get(key)

@@ -123,6 +123,7 @@ def size_of_store(machine: Machine) -> int:
     stored = [
         *machine._context.sessions.values(),
         *machine.tokens.snapshot_objects(),
+        *machine._context.tombstones.snapshot_objects(),
         *(item for kind in machine._kinds for item in kind.snapshot_objects()),
     ]
     woken_bytes = sum(waiter.size_bytes for waiter in machine._context.serving.woken)

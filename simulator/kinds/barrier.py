@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import count
 from typing import Any, Final
 
 from raftcoord import aio
@@ -11,20 +13,35 @@ from raftcoord.objects.barrier.handle import BarrierBroken
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import Cancel
+from raftcoord.protocol.versions import ROLL_CALL_SINCE
 from raftcoord.testing.world.violation import Violation
 from simulator.caller import Caller, step_timeout_s
 from simulator.client_objects import numeric_suffix
 from simulator.kind import Call, Kind, Theme
 from simulator.model import limits
-from simulator.model.store import Model, ObjectKind, OperationResult, Wait
+from simulator.model.store import Hold, Model, Number, ObjectKind, OperationResult, Wait
 from simulator.records import History, Outcome, Record, group_by_name, succeeded
 from simulator.scenarios.scenario import Step
 
 # Model.
 
 
+@dataclass(eq=False)
+class Party:
+    """A party of the current round.
+
+    Attributes:
+        arrived_at: when it first arrived, on a clock that counts the model's events.
+        hold: set while it has been called and has not answered.
+    """
+
+    session: int
+    arrived_at: int
+    hold: Hold | None = None
+
+
 class Barriers(ObjectKind):
-    """Model of barriers: the set of broken barriers. Parties that have arrived are ordinary waits."""
+    """Model of barriers. Parties that have arrived, and were not called since, are ordinary waits."""
 
     prefix = "barrier"
     tag = "barriers"
@@ -32,6 +49,9 @@ class Barriers(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.broken: set[bytes] = set()
+        self.rounds: dict[bytes, list[Party]] = {}  # in order of first arrival
+        self.called_at: dict[bytes, int] = {}  # the latest roll call of each round
+        self._clock = count(1)
 
     def names(self) -> Iterable[bytes]:
         return {*self.broken, *(wait.object_key[1] for wait in self.waits())}
@@ -45,6 +65,56 @@ class Barriers(ObjectKind):
     def on_wait_abandoned(self, wait: Wait) -> None:
         self.broken.add(wait.object_key[1])
 
+    def held(self) -> Iterable[Hold]:
+        return [party.hold for parties in self.rounds.values() for party in parties if party.hold]
+
+    def end(self, ended: list[int], fences: set[Number]) -> None:
+        for name, parties in self.rounds.items():
+            if any(party.hold and party.hold.fence in fences for party in parties):
+                self.broken.add(name)
+
+    def prune(self) -> None:
+        for name in self.broken:
+            self._end_round(name)
+
+    def _end_round(self, name: bytes) -> None:
+        self.rounds.pop(name, None)
+        self.called_at.pop(name, None)
+
+    def _called(self, name: bytes, session_id: int) -> list[Party]:
+        return [party for party in self.rounds.get(name, ()) if party.hold and party.session == session_id]
+
+    def _enter(self, name: bytes, session_id: int) -> None:
+        """Record an answer to a roll call, or a new party."""
+        now = next(self._clock)
+        if called := self._called(name, session_id):
+            last_called = min(called, key=lambda party: party.hold.fence.assigned if party.hold else 0)
+            last_called.hold = None
+        else:
+            self.rounds.setdefault(name, []).append(Party(session_id, now))
+
+    def _call_roll(self, name: bytes, session_id: int) -> bool:
+        """Call the waiting parties of other sessions, if a party is newer than the latest roll call."""
+        others = [wait for wait in self.wait_queue(name) if wait.session != session_id]
+        parties = self.rounds[name]
+        if not others or parties[-1].arrived_at < self.called_at.get(name, 0):
+            return False
+        self.called_at[name] = next(self._clock)
+        for wait in others:
+            party = next(party for party in parties if party.session == wait.session and not party.hold)
+            party.hold = Hold(wait.session, Number())
+            party.hold.fence.value = -next(self._clock)  # never revealed, and released after all grants
+            self.store.finish(wait, (Code.READ_AGAIN, None))
+        return True
+
+    def _indexes(self, name: bytes, sessions: list[int]) -> list[int]:
+        """Return the arrival indexes of the passing parties. A session's parties are interchangeable."""
+        left, passing = list(self.rounds[name]), []
+        for session_id in sessions:
+            passing.append(next(party for party in left if party.session == session_id))
+            left.remove(passing[-1])
+        return [sum(other.arrived_at < party.arrived_at for other in passing) for party in passing]
+
     def do_arrive(self, session_id: int, sequence: int, operation: ops.Arrive) -> OperationResult | None:
         name, waiting = operation.name, self.wait_queue(operation.name)
         if name in self.broken:
@@ -55,14 +125,19 @@ class Barriers(ObjectKind):
         assert isinstance(first, ops.Arrive)
         if first.parties != operation.parties:
             return Code.CONFLICT, [first.parties]
+        self._enter(name, session_id)
         if len(waiting) + 1 < operation.parties:
             if operation.wait:
                 return None
             self.broken.add(name)
             return Code.CLOSED, None
-        for index, wait in enumerate(waiting):
+        if operation.wait and self.store.version >= ROLL_CALL_SINCE and self._call_roll(name, session_id):
+            return None
+        *indexes, own = self._indexes(name, [*(wait.session for wait in waiting), session_id])
+        for index, wait in zip(indexes, waiting, strict=True):
             self.store.finish(wait, (Code.OK, index))
-        return Code.OK, len(waiting)
+        self._end_round(name)
+        return Code.OK, own
 
     def do_break(self, session_id: int, sequence: int, operation: ops.Break) -> OperationResult:
         was_intact = operation.name not in self.broken
@@ -76,11 +151,15 @@ class Barriers(ObjectKind):
             names = self.names()
             if operation.name in names or len(set(names)) < limits.OBJECTS_PER_KIND_MAX:
                 self.broken.add(operation.name)
-        return self.store.do_cancel(session_id, sequence, Cancel(target))
+        code, outcome = self.store.do_cancel(session_id, sequence, Cancel(target))
+        if self._called(operation.name, session_id) and (code == Code.STALE or outcome[0] == Code.READ_AGAIN):
+            self.broken.add(operation.name)
+        return code, outcome
 
     def do_reset(self, session_id: int, sequence: int, operation: ops.Reset) -> OperationResult:
         changes = self.state(operation.name) != (0, False)
         self.broken.discard(operation.name)
+        self._end_round(operation.name)
         for wait in self.wait_queue(operation.name):
             self.store.finish(wait, (Code.CLOSED, None))
         return Code.OK, changes

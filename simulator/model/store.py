@@ -218,6 +218,10 @@ class ObjectKind:
         """Return an object's readable state, or None if it does not exist."""
         raise NotImplementedError
 
+    def remains(self) -> dict[bytes, Any]:
+        """Return the state of the deleted objects that reads can tell from objects that never existed."""
+        return {}
+
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         """Return the reads that verify an object's state at the end of a run."""
         raise NotImplementedError
@@ -422,7 +426,16 @@ class Model:
 
     def read(self, operation: Operation[Any]) -> OperationResult | None:
         """Return the current result of a read, or None if it has to wait in the log."""
-        return self.read_in(self.state(object_key_of(operation)), operation)
+        key = object_key_of(operation)
+        return self.read_in(self.remains().get(key) or self.state(key), operation)
+
+    def remains(self) -> dict[ObjectKey, Any]:
+        """Return `ObjectKind.remains` of all kinds."""
+        return {
+            (prefix, name): state
+            for prefix, kind in self.kinds.items()
+            for name, state in kind.remains().items()
+        }
 
     def read_in(self, state: Any, operation: Operation[Any]) -> OperationResult | None:
         """Return the result of a read on the given state of its object, or None if it has to wait."""

@@ -14,7 +14,7 @@ import dask
 import pytest
 from distributed import Client, worker_client
 
-from raftcoord import MessagesMissed, aio
+from raftcoord import MessagesMissed, TopicDeleted, aio
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
 from raftcoord.dask.names import RECORD_MARKER, Record, encode
 from raftcoord.local.local_cluster import LocalCluster
@@ -259,6 +259,16 @@ def test_dask_sub_raises_a_gap_once_but_not_for_the_start_of_a_copy(client: Clie
         sub.get(timeout=0)
     assert (sub.get(timeout=0), sub.missed) == (3, 3)
     assert client.submit(Sub.get, oldest, 0).result() == 3
+
+
+def test_dask_sub_and_its_copy_learn_that_a_new_topic_was_deleted(client: Client, name: str) -> None:
+    sub, pub = Sub(name), Pub(name)
+    publish_numbers(pub, 1)
+    assert bridge.call(pub._object.delete())
+    with pytest.raises(TopicDeleted):
+        client.submit(Sub.get, sub, 10).result()
+    with pytest.raises(TopicDeleted):
+        sub.get(timeout=10)
 
 
 @pytest.mark.parametrize("limit", ["retention_count", "retention_bytes"])

@@ -13,6 +13,8 @@ from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
 from raftcoord.http_api import json_values
 from raftcoord.http_api.routes import ROUTES
 from raftcoord.protocol.values import pack_value
+from tests.support.gateway_process import GatewayProcess
+from tests.support.old_cluster import cluster_at
 from tests.support.waiting import eventually
 
 
@@ -303,6 +305,27 @@ def test_http_rate_limit_returns_429_with_retry_after(gateway, client, name):
         gateway.ok(
             "rate-limit/acquire", {"name": f"{name}/fast", "limit": 1, "per_ms": 50, "wait_ms": 50_000}
         )
+
+
+def test_http_rate_limit_has_a_bucket_for_each_period(gateway, name):
+    hourly = {"name": name, "limit": 1, "per_ms": 3_600_000}
+    for extra_ms in range(8):
+        gateway.ok("rate-limit/acquire", {**hourly, "per_ms": 3_600_000 + extra_ms})
+    assert gateway.post("rate-limit/acquire", hourly).error == (429, "rate_limited", "no")
+    refused = gateway.post("rate-limit/acquire", {**hourly, "per_ms": 1000})
+    assert refused.error == (409, "conflict", "no")
+    assert "8 other periods" in refused.body["message"]
+
+
+def test_http_rate_limit_has_one_bucket_at_cluster_version_9(tmp_path, name):
+    body = {"name": name, "limit": 3, "per_ms": 3_600_000}
+    with cluster_at(9, tmp_path) as address, GatewayProcess(address) as gateway:
+        session = gateway.ok("session/open", {})["session"]
+        gateway.ok("rate-limit/acquire", body)
+        gateway.ok("rate-limit/acquire", {**body, "once": f"{session}.1.0"})
+        assert gateway.post("rate-limit/acquire", body, key=name).status == 200
+        refused = gateway.post("rate-limit/acquire", {**body, "per_ms": 7_200_000})
+        assert refused.error == (429, "rate_limited", "no")
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.path)

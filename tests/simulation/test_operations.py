@@ -12,6 +12,7 @@ import pytest
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
@@ -31,6 +32,7 @@ pytestmark = pytest.mark.slow
 NOT_HERE = {
     # Only stored logs and older clients have these.
     *(Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained, Reserve),
+    *(Take, GiveBack, Until),  # sent only before cluster version 10
     Swap,  # sent in `dask_programs`, by a shared client that this test does not watch
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
     *(Append, CommitWithAppend, TimeOfDay),  # sent only by the HTTP gateway

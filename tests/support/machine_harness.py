@@ -12,11 +12,12 @@ import msgspec
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.protocol.cluster import BeginComparison
+from raftcoord.protocol.cluster import BeginComparison, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
+from raftcoord.protocol.versions import THIS_RELEASE
 from simulator.checks.prefix_recount import counted_by_prefix
 
 TTL_MS = 10_000
@@ -92,6 +93,12 @@ class Harness:
         """Serve a read from the state. None means that the read has to wait through the log."""
         answer = self.machine.query(operation)
         return None if answer is None else (Code(answer[0]), answer[1])
+
+
+def upgraded(harness: Harness, version: int) -> Harness:
+    """Raise the cluster version, and return the harness."""
+    harness.apply(by_leader(RaiseVersion(version, THIS_RELEASE.first_releases[version - 1])))
+    return harness
 
 
 def by_leader(operation: Operation[Any]) -> Command[Any]:

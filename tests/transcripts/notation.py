@@ -29,6 +29,7 @@ import msgspec
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options import OptionMap, as_timed_options
@@ -231,6 +232,10 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue skip": (_skip, _plain),
     "queue move_group": (_move_group, _plain),
     "queue configure": (_configure, _plain),
+    "limit take_mapped": (lambda *words: _made(limit.TakeMapped, words), _plain),
+    "limit give_back_mapped": (lambda *words: _made(limit.GiveBackMapped, words), _plain),
+    "limit until_mapped": (lambda *words: _made(limit.UntilMapped, words), _plain),
+    "topic read_first": (lambda *words: _made(topic.ReadFirst, words), _plain),
     "topic publish": (_publish, _plain),
     "variable set_with": (lambda *words: _made(variable.Set, words), _plain),
     "variable compare_and_set": (lambda *words: _made(variable.CompareAndSet, words), _plain),
@@ -261,6 +266,8 @@ def _field(word: str, kind: Any) -> Any:
         return queue.GroupStep(word.encode())
     if kind is queue.Reason:
         return queue.Reason(message=word.encode())
+    if kind is limit.BucketOptions:  # period=1000
+        return kind(_number(word))
     if kind == Blobs:
         return _values(word)
     if kind in (Blob, Key):

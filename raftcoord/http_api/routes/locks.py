@@ -21,7 +21,7 @@ from raftcoord.http_api.routes.base import (
     Wait,
     WriteCall,
 )
-from raftcoord.objects.limit.operations import Period, Permits, Take
+from raftcoord.objects.limit.operations import PERIODS_MAX, BucketOptions, Period, Permits, TakeMapped
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock.announcement_handle import leader_value
 from raftcoord.objects.semaphore import operations as semaphore
@@ -136,10 +136,11 @@ class RateLimitAcquire(WriteCall):
     """Take permits from a rate limit.
 
     The limit is a token bucket that holds `limit` permits and refills them evenly over `per_ms`. If the
-    permits cannot be available within `wait_ms`, the call fails immediately.
+    permits cannot be available within `wait_ms`, the call fails immediately. Each period of a name has its
+    own bucket, and at most 8 can be in use.
     """
 
-    path, not_ready, conflicts = "rate-limit/acquire", "rate_limited", ("cancelled",)
+    path, not_ready, conflicts = "rate-limit/acquire", "rate_limited", ("cancelled", "conflict")
     example: ClassVar = {"name": "mail", "limit": 100, "per_ms": 60_000}
     name: Name
     limit: Annotated[Permits, Meta(description="Permits per period.")]
@@ -148,10 +149,15 @@ class RateLimitAcquire(WriteCall):
     wait_ms: Wait = 0
 
     def operation(self, namespace: Namespace) -> Operation[Any]:
-        key = namespace.pack(self.name)
-        return Take(key, self.limit, self.per_ms, self.cost, self.wait_ms, wait=self.wait_ms > 0)
+        key, bucket = namespace.pack(self.name), BucketOptions(self.per_ms)
+        return TakeMapped(
+            key, self.limit, self.per_ms, self.cost, self.wait_ms, bucket, wait=self.wait_ms > 0
+        )
 
     def otherwise(self, code: int, payload: Any) -> Struct:
         if code == Code.HELD:
             raise ApiError(self.not_ready, retry_after_ms=payload)
+        if code == Code.CONFLICT:
+            text = f"the rate limit is in use with {PERIODS_MAX} other periods: vary `limit`, not `per_ms`"
+            raise ApiError("conflict", text)
         return super().otherwise(code, payload)

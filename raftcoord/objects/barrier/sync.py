@@ -20,6 +20,9 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 class Barrier(SyncHandle):
     """A distributed, reusable barrier: each party blocks until all parties have arrived.
 
+    Only live parties pass: when the last party arrives, the cluster first has the other parties' clients
+    confirm that they are still waiting.
+
     As with `threading.Barrier`, a party that times out, is canceled or loses its session breaks the barrier
     for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
     find out when it reconnects or its session expires. If its call never reached the cluster and its session
@@ -61,7 +64,8 @@ class Barrier(SyncHandle):
 
         Args:
             timeout: how long to wait; None waits indefinitely. Timing out breaks the barrier, so 0 breaks it
-                immediately unless this is the last party.
+                immediately unless this is the last party. With 0, the last party cannot wait for the others
+                to confirm, so a killed party counts until its session ends.
 
         Raises:
             BarrierBroken: not all parties arrived (a threading.BrokenBarrierError).

@@ -147,7 +147,7 @@ def _assert_within_rate(times, burst, per_s):
 @in_virtual_time
 async def rate(app):
     times = []
-    old, new = _caller(times, "api", 60, "1m"), _caller(times, "api", 2, "1s", burst=60)
+    old, new = _caller(times, "api", 60, "1m"), _caller(times, "api", 120, "1m", burst=60)
     await aio.RateLimit("api", 60, "1m", app.client).acquire(60)
     for release in (old, new, old):
         await app.deploy(worker=release)
@@ -158,7 +158,7 @@ async def rate(app):
 async def bucket_size(app, is_safe=True):
     times = []
     old, name = _caller([], "api", 1000, "1h"), "api-2" if is_safe else "api"
-    smaller, larger = (_caller(times, name, 2, "1s", burst=burst) for burst in (5, 10))
+    smaller, larger = (_caller(times, name, 7200, "1h", burst=burst) for burst in (5, 10))
     await aio.RateLimit("api", 1000, "1h", app.client).acquire(900)
     for release in (old, smaller, larger, smaller, old):
         await app.deploy(worker=release)

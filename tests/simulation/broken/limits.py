@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import DONE
-from raftcoord.objects.limit.state import RateLimit, RateLimits
+from raftcoord.objects.limit.state import Bucket, RateLimit, RateLimits
 from simulator.kinds.limit import Limit
 from tests.simulation.broken.registry import patched, variant
 
@@ -15,19 +14,27 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def waiting_calls_consume_no_permits() -> Iterator[None]:
     """Calls that have to wait consume no permits."""
-    take = RateLimit.take
+    take = Bucket.take
 
     def broken(limit: Any, cost: int, from_us: int) -> int:
         return limit.full_at_us if limit.waiters else take(limit, cost, from_us)
 
-    with patched(RateLimit, take=broken):
+    with patched(Bucket, take=broken):
         yield
 
 
 @variant
 def cancelled_calls_keep_permits() -> Iterator[None]:
     """A cancelled call still counts towards the wait of the calls behind it."""
-    with patched(RateLimits, remove_waiter=ObjectKind.remove_waiter):
+    remove_waiter = RateLimits.remove_waiter
+
+    def broken(self: Any, waiter: Any) -> None:
+        queued = {bucket: bucket.queued_permits for bucket in self.table[waiter.name].buckets}
+        remove_waiter(self, waiter)
+        for bucket, permits in queued.items():
+            bucket.queued_permits = permits
+
+    with patched(RateLimits, remove_waiter=broken):
         yield
 
 
@@ -48,5 +55,12 @@ def smaller_limit_forgets_permits() -> Iterator[None]:
         limit.empty_us -= limit.overdrawn_until_us - now_us
         limit.overdrawn_until_us = now_us
 
-    with patched(RateLimit, reconfigure=RateLimit.reconfigure_capped), patched(Limit, change=broken):
+    with patched(Bucket, reconfigure=Bucket.reconfigure_capped), patched(Limit, change=broken):
+        yield
+
+
+@variant
+def periods_share_a_bucket() -> Iterator[None]:
+    """Limits with one name and different periods take their permits from one bucket."""
+    with patched(RateLimit, bucket_for=lambda limit, _: limit.buckets[0] if limit.buckets else None):
         yield

@@ -15,6 +15,7 @@ from raftcoord.machine.deadlines import Deadlines, lane_of
 from raftcoord.machine.object_kind import ObjectView
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.sorted_list import SortedList
+from raftcoord.machine.tombstones import Tombstones
 from raftcoord.objects.barrier.state import Barriers
 from raftcoord.objects.event.operations import Set
 from raftcoord.objects.event.state import Events
@@ -272,6 +273,32 @@ def barrier_not_broken_by_leaving_party() -> Iterator[None]:
             del self.table[waiter.name]
 
     with patched(Barriers, remove_waiter=broken):
+        yield
+
+
+@variant
+def barrier_calls_no_roll() -> Iterator[None]:
+    """The last party opens a barrier without asking whether the waiting parties are alive."""
+    with patched(Barriers, _call_roll=lambda *_: False):
+        yield
+
+
+@variant
+def barrier_calls_the_roll_only_once() -> Iterator[None]:
+    """A party that arrives during a roll call starts no new one, so a party that has died since passes."""
+    call_roll = Barriers._call_roll
+
+    def broken(self: Any, barrier: Any, last: int) -> bool:
+        return barrier.roll is None and call_roll(self, barrier, last)
+
+    with patched(Barriers, _call_roll=broken):
+        yield
+
+
+@variant
+def deleted_topic_leaves_no_tombstone() -> Iterator[None]:
+    """A subscriber that started before its topic existed is not told of the topic's deletion."""
+    with patched(Tombstones, number_of=lambda *_: 0):
         yield
 
 

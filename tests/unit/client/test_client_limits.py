@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftcoord import aio
-from raftcoord.objects.limit.operations import GiveBack, Take
+from raftcoord.objects.limit.operations import BucketOptions, GiveBack, GiveBackMapped, Take
 from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.sessions import Cancel
@@ -41,7 +41,7 @@ async def test_cancelled_rate_limit_acquire_returns_late_permit(peer: Peer, clie
     [request] = peer.of(Take)
     peer.send(*ok(peer.of(Cancel)[0], [0, 77]))  # the permit was granted just before the cancellation
     await peer.until(lambda peer: bool(peer.of(GiveBack)))
-    assert peer.asked(GiveBack) == [GiveBack(request.operation.name, 1, 77)]
+    assert peer.asked(GiveBack) == [GiveBackMapped(request.operation.name, 1, 77, BucketOptions(1000))]
 
 
 @connected(

@@ -102,7 +102,7 @@ def test_served_reservations_stop_counting_against_the_wait_queue_bound(harness:
     """A restored replica recounts them, so a wrong count would make replicas diverge at the bound."""
 
     def counted() -> int:
-        return int(harness.machine._context.kinds["limits"].table[b"api"].reservations)
+        return int(harness.machine._context.kinds["limits"].table[b"api"].buckets[0].reservations)
 
     client = client_at(harness, 7)
     for _ in range(5):

@@ -206,8 +206,11 @@ async def test_loop_leaves_nothing_but_its_row(tmp_path, loop):
             for name in names:
                 await step(name)
         await asyncio.sleep(wait_s)
-        # The store also keeps a bounded number of timestamps, whatever its clients do.
-        return server.status()["store_bytes"] - server._machine._context.revision_times.size_bytes
+        # The store also keeps a bounded number of timestamps and tombstones, whatever its clients do.
+        context = server._machine._context
+        return (
+            server.status()["store_bytes"] - context.revision_times.size_bytes - context.tombstones.size_bytes
+        )
 
     async with serving(tmp_path) as server:
         initial = await size_after(loop.run, [])
