@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -29,6 +31,7 @@ from raftcoord import (
 )
 from raftcoord.cli.app import run
 from raftcoord.protocol.versions import THIS_RELEASE
+from tests.integration import tenant_jobs
 from tests.integration.processes import CLI
 from tests.support.loopback import free_addresses
 from tests.support.waiting import eventually
@@ -91,7 +94,7 @@ class Deployment:
     def __init__(self, directory: Path, created_by: str) -> None:
         self.created_by, self._folder = created_by, directory
         self._code = {__version__: ROOT}
-        for release in (created_by, PREVIOUS):
+        for release in {created_by, PREVIOUS}:
             (directory / release).mkdir()
             self._code[release] = unpack(release, directory / release)
         addresses = free_addresses(6)
@@ -337,6 +340,117 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
         if THIS_RELEASE.first_releases[-1] == __version__:  # otherwise the previous release has this version
             check_rollback_is_refused(site, capsys)
     site.stop_all()
+
+
+def check_tenant_jobs(events: list[dict[str, Any]], dead_letters: list[str]) -> None:
+    """Check that each job ran in its group's order until it finished, and that only failures were counted."""
+    puts, deliveries = defaultdict(list), defaultdict(list)
+    for event in events:
+        if event["event"] == "put":
+            puts[event["group"]].append(event["job"])
+    for event in sorted((one for one in events if "fence" in one), key=lambda one: one["fence"]):
+        deliveries[event["group"]].append(event)
+    expected_dead = []
+    for group in puts.keys() | deliveries.keys():
+        waiting, failures = puts[group], 0
+        for event in deliveries[group]:
+            assert [event["job"]] == waiting[:1], f"out of order: {event}"
+            assert event["deliveries"] == failures + 1, f"miscounted: {event}"
+            failures += event["event"] in ("failure", "crash")
+            is_dead = event["event"] == "reject" or failures == tenant_jobs.DELIVERIES_MAX
+            if is_dead or event["event"] == "ack":
+                waiting, failures = waiting[1:], 0
+            if is_dead:
+                expected_dead.append(event["job"])
+        assert not waiting, "jobs were lost"
+    assert sorted(dead_letters) == sorted(expected_dead), "the dead letters differ"
+
+
+@pytest.mark.parametrize(
+    ("deliveries", "dead_letters", "problem"),
+    [
+        ("a failure 1, a snooze 2, a ack 2, b reject 1", ["b"], None),
+        ("a snooze 1, b ack 1, a ack 1", [], "out of order"),
+        ("a ack 1, b ack 1, b ack 1", [], "out of order"),
+        ("a snooze 1, a ack 2, b ack 1", [], "miscounted"),
+        ("a ack 1, b crash 1", [], "lost"),
+        ("a ack 1, b failure 1, b crash 2, b failure 3", [], "dead letters differ"),
+    ],
+)
+def test_check_of_tenant_jobs_rejects_bad_histories(deliveries, dead_letters, problem) -> None:
+    events = [{"event": "put", "job": job, "group": "g"} for job in "ab"] + [
+        {"event": outcome, "job": job, "group": "g", "fence": fence, "deliveries": int(count)}
+        for fence, (job, outcome, count) in enumerate(map(str.split, deliveries.split(", ")))
+    ]
+    with pytest.raises(AssertionError, match=problem) if problem else contextlib.nullcontext():
+        check_tenant_jobs(events, dead_letters)
+
+
+@pytest.mark.parametrize("site", [PREVIOUS], indirect=True)
+def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization(
+    site: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Workers of both releases run throughout. The new workers snooze and reject as soon as they can."""
+    releases, path = (PREVIOUS, __version__), tmp_path / "events"
+
+    def start(role: str, release: str) -> subprocess.Popen[bytes]:
+        return site.python(tenant_jobs.__file__, role, site.address, release=release)
+
+    def run_once(role: str, release: str) -> None:
+        with start(role, release) as process:
+            assert process.wait(60) == 0, (tmp_path / "output").read_text()[-3000:]
+
+    def events() -> list[dict[str, Any]]:
+        return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
+
+    def count(event: str, **fields: str) -> int:
+        return sum(one.items() >= {"event": event, **fields}.items() for one in events())
+
+    def wait_for(more: int, event: str, **fields: str) -> None:
+        target = count(event, **fields) + more
+        is_reached = eventually(lambda: count(event, **fields) >= target or has_exited(), 60)
+        assert is_reached, (event, fields)
+        assert not has_exited(), (tmp_path / "output").read_text()[-3000:]
+
+    def has_exited() -> bool:
+        return any(worker.poll() is not None for worker in workers)
+
+    def wait_for_work() -> None:
+        for release in releases:
+            wait_for(20, "ack", release=release)
+
+    path.touch()
+    site.start_all(release=PREVIOUS)
+    with Client(site.address, session_ttl="5m", timeout="2m"), contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(start("serve", release)) for release in releases]
+        for worker in workers:
+            stack.callback(worker.kill)
+        wait_for_work()
+        for release in (__version__, PREVIOUS, __version__):
+            run_once("crash", release)
+            install_everywhere(site, release, wait_for_work)
+        assert count("refused") > 0 == count("snooze") + count("reject")
+        assert all("`raftcoord upgrade`" in one["text"] for one in events() if one["event"] == "refused")
+
+        assert FINALIZED in command(site, capsys, "upgrade")
+        for release in releases:
+            run_once("crash", release)
+        wait_for(20, "snooze")
+        wait_for(10, "reject")
+        install_everywhere(site, __version__, wait_for_work)  # from snapshots of the new version
+        assert eventually(lambda: count("listed", release=PREVIOUS, cause="rejected"), 60)
+        check_rollback_is_refused(site, capsys)
+        Variable("stop").set(True)
+        assert [worker.wait(60) for worker in workers] == [0, 0], (tmp_path / "output").read_text()[-3000:]
+
+        dead_letters = [item.value for item in Queue("failed-hooks").items()]
+        check_tenant_jobs(events(), dead_letters)
+        run_once("repair", PREVIOUS)
+        assert sorted(one["job"] for one in events() if one["event"] == "repaired") == sorted(dead_letters)
+        assert count("repaired", cause="rejected") == count("reject")
+        assert Queue("hooks").unfinished() == Queue("failed-hooks").unfinished() == 0
+    site.stop_all()
+    print(sorted(Counter(f"{one['release']} {one['event']}" for one in events()).items()))
 
 
 @pytest.mark.parametrize("site", ["0.1.0"], indirect=True)
