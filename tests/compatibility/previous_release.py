@@ -42,6 +42,7 @@ UPGRADE_STEPS: Final = {
         '"_reported", set(), False)',
     ),
     "raftcoord/server/config/settings.py": ('] = "manual"', '] = "auto"'),  # `bootstrap`
+    "raftcoord/objects/queue/client/declarations.py": ("and not stored:", "and False:"),  # dead_letter=False
     "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
 }
 
