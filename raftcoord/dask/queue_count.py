@@ -33,7 +33,7 @@ LEFT_OPEN: Final = 0.5
 # Kept items may be a backlog whose consumers start later. In another namespace, the name is another queue.
 KEPT_ADVICE: Final = (
     "If the items are still needed, do nothing. Otherwise, once no client uses the queue, delete them with "
-    "raftcoord.dask.Queue(name).close() in the same namespace"
+    "raftcoord.dask.Queue(name).delete() in the same namespace"
 )
 
 

@@ -35,7 +35,7 @@ def test_manual_lists_exactly_the_accepted_differences():
 
 @pytest.mark.slow
 def test_comparison_catches_broken_variants(raftcoord_cluster, monkeypatch):
-    monkeypatch.setattr(redirection.Queue, "close", queue.Queue.close)
+    monkeypatch.setattr(redirection.Queue, "close", queue.Queue.delete)
     monkeypatch.setattr(redirection.Variable, "_IS_REDIRECTED", False)
     monkeypatch.setattr(redirection.Lock, "_STORED", leases.Lock._STORED)
     programs = [

@@ -1,4 +1,4 @@
-"""Objects that could miss the redirection: they are redirected anyway, or `strict` refuses them."""
+"""Objects that could miss the redirection: they are redirected anyway, or the scheduler refuses them."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def test_objects_from_before_the_client_are_redirected_by_any_first_use(plugin):
         assert inspected.client is client
         assert isinstance(inspected, DaskHandle)
         assert not client.warned
-        odd.set(1)
-        assert (odd.get(), type(odd)) == (1, Variable)
+        with pytest.raises(RuntimeError, match="refused"):
+            odd.set(1)
 
 
 def test_copy_of_an_object_that_dask_has_bound_stays_dasks_own(plugin):
     with dask_client(workers=0) as client:
-        bound = Variable("x")
+        bound = Variable()
         bound.set(1)
         client.register_plugin(plugin)
         assert bound.get(0) == copy.copy(bound).get(0) == 1
@@ -64,7 +64,7 @@ def test_copy_of_an_object_that_dask_has_bound_stays_dasks_own(plugin):
 
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_object_that_was_sent_before_the_registration_stays_with_its_copy(plugin, is_finished):
-    lock, result = Lock("x"), Variable("x")
+    lock, result = Lock(), Variable()
     with dask_client() as client:
         task = client.submit(lambda: lock.acquire() and result.set(1))
         if is_finished:
@@ -149,12 +149,13 @@ def test_strict_scheduler_refuses_own_objects_and_changes_of_scope(plugin, raftc
             own(Lock, "x").acquire()
 
 
-def test_strict_scheduler_admits_installers_of_a_starting_nanny_and_worker(plugin, caplog):
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_scheduler_admits_installers_of_a_starting_nanny_and_worker(plugin, caplog, is_strict):
     async def start_nanny(address):
         async with Nanny(address, nthreads=1, dashboard_address="127.0.0.1:0"):
             pass
 
-    with dask.config.set({"raftcoord.strict": True}), dask_client(plugin, workers=0) as client:
+    with dask.config.set({"raftcoord.strict": is_strict}), dask_client(plugin, workers=0) as client:
         client.register_plugin(InstallPlugin(lambda: None, restart_workers=True))
         client.register_plugin(InstallPlugin(lambda: None, restart_workers=False))
         asyncio.run(asyncio.wait_for(start_nanny(client.scheduler.address), 120))

@@ -175,12 +175,12 @@ def test_dask_queue_pins_future_result_until_dequeued(client: Client, name: str)
     assert not holders(client)
 
 
-def test_dask_queue_close_releases_future_results(client: Client, name: str) -> None:
+def test_dask_queue_delete_releases_future_results(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put(submit_one(client, name))
     queue.put("plain")
     assert known_to_scheduler(client, (name, 1))
-    queue.close()
+    queue.delete()
     assert is_released(client, (name, 1))
 
 

@@ -188,21 +188,28 @@ def test_dask_batch_get_takes_nothing_on_timeout(client: Client, name: str) -> N
     assert queue.get(timeout=60, batch=2) == [[1], (2,)]
 
 
-def test_dask_queue_close_drops_items_and_fails_waiters(client: Client, name: str) -> None:
+def test_dask_queue_close_takes_nothing_from_another_handle(client: Client, name: str) -> None:
+    consumer, producer = Queue(name), Queue(name)
+    producer.put(1)
+    assert producer.close() is None
+    assert consumer.get(timeout=0) == 1
+
+
+def test_dask_queue_delete_drops_items_and_fails_waiters(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put(1)
-    assert queue.close() is None
+    assert queue.delete() is None
     assert queue.qsize() == 0
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(Queue(name).get, timeout=60)
-        assert eventually(lambda: bool(close_until(queue, waiting)))
+        assert eventually(lambda: bool(delete_until(queue, waiting)))
         with pytest.raises(QueueClosed):
             waiting.result()
 
 
-def close_until(queue: Queue, waiting: Any) -> bool:
-    """Close the queue and return whether the getter has finished; it may not be waiting yet."""
-    queue.close()
+def delete_until(queue: Queue, waiting: Any) -> bool:
+    """Delete the queue and return whether the getter has finished; it may not be waiting yet."""
+    queue.delete()
     return bool(waiting.done())
 
 

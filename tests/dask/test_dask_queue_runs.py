@@ -157,7 +157,7 @@ def test_reset_and_shutdown_spare_live_handles(run, caplog):
                 caplog.clear()
                 Queue(each).close()
                 assert sizes(each) == [1]
-                assert eventually(lambda: "raftcoord.dask.Queue(name).close()" in caplog.text)
+                assert eventually(lambda: "raftcoord.dask.Queue(name).delete()" in caplog.text)
             del survivor
             Queue("survivor").close()
             assert sizes("survivor") == [0]
