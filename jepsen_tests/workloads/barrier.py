@@ -17,6 +17,7 @@ from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads import ready
 from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key
+from raftcoord import BarrierBroken, RaftcoordError
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
 
@@ -46,7 +47,8 @@ class Barrier:
     async def step(self, worker: Worker) -> None:
         choice = worker.rng.random()
         if choice < 0.02:
-            await _restart_party(worker)
+            with contextlib.suppress(RaftcoordError):  # a fault makes the attempt inconclusive
+                await _restart_party(worker)
         elif choice < 0.2:
             await _use_barrier(worker)
         elif choice < 0.4:
@@ -72,7 +74,9 @@ class Barrier:
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from _check_barrier([call for call in calls if call.f == "barrier_wait"])
-        yield from _check_restarts([call for call in calls if call.f == "restarted_wait"])
+        for call in calls:
+            if call.f == "restarted_party" and call.value:
+                yield Problem(what="barriers", text=f"{call} passed with a killed party", calls=[call])
         yield from ready.check_probes(calls)
         definite = ready.definite_refusals(calls)
         for key, key_calls in group_by_key(calls, _LATCH).items():
@@ -136,15 +140,18 @@ async def _restart_party(worker: Worker) -> None:
     try:
         while not has_arrived and party.returncode is None and worker.elapsed_s < until_s:
             await asyncio.sleep(0.1)
-            status = await worker.call("barrier_status", key, None, ask(barrier.status))
-            has_arrived = status.is_ok and status.result.waiting > 0
+            has_arrived = (await ask(barrier.status)).waiting > 0
     finally:
         with contextlib.suppress(ProcessLookupError):
             party.kill()
         await party.wait()
     if has_arrived:
-        await worker.call("restarted_wait", key, None, ask(barrier.wait, timeout=WAIT_S))
-    await worker.call("reset_barrier", key, None, ask(barrier.reset))
+        until_s, has_passed = worker.elapsed_s + WAIT_S, False
+        with contextlib.suppress(BarrierBroken):
+            await ask(barrier.wait, timeout=WAIT_S)
+            has_passed = worker.elapsed_s < until_s  # a call sent after its timeout holds no roll call
+        worker.note("restarted_party", key, has_passed)
+    await ask(barrier.reset)
 
 
 async def _use_latch(worker: Worker) -> None:
@@ -194,13 +201,6 @@ def _check_barrier(waits: Sequence[Call]) -> Iterable[Problem]:
                 text = f"{call} left before {PARTIES} parties had arrived"
                 yield Problem(what="barriers", text=text, calls=[call])
                 return
-
-
-def _check_restarts(waits: Sequence[Call]) -> Iterable[Problem]:
-    """Yield each restarted party that passed. A call that is sent after its timeout holds no roll call."""
-    for call in waits:
-        if call.type == "ok" and (call.returned_at or 0) - call.called_at < WAIT_S * 1e9:
-            yield Problem(what="barriers", text=f"{call} passed with a killed party", calls=[call])
 
 
 def _check_open_latch(calls: Sequence[Call], definite: set[int]) -> Iterable[Problem]:

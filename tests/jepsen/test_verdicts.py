@@ -464,11 +464,9 @@ class TestWorkloads:
         history.call("release_lead", [7, 5], [7, 5], at=(3, 3.5))
         assert history.judged("election") == verdict
 
-    def test_barrier_checker_rejects_restarted_party_that_passes_before_its_timeout(self) -> None:
-        for kind, until, verdict in ("ok", 1.1, INVALID), ("fail", 1.1, VALID), ("ok", 1.5, VALID):
-            history = History().call("restarted_wait", None, 1, key="restart0", kind=kind, at=(1, until))
-            history.call("count", None, 8, at=(2, 3))
-            assert history.judged("barrier") == verdict
+    def test_barrier_checker_rejects_restarted_party_that_passes(self) -> None:
+        for has_passed, verdict in (False, VALID), (True, INVALID):
+            assert History().call("restarted_party", has_passed, has_passed).judged("barrier") == verdict
 
     def test_barrier_checker_rejects_release_before_all_parties_arrive(self) -> None:
         for other, verdict in ((1.5, VALID), (3.5, INVALID)):
