@@ -6,6 +6,7 @@ the Python handles, so the workloads and checkers are the same for both kinds of
 Invariants:
   1. The client discards `DROPPED_SHARE` of the responses unread. After a lost response, or an error with
      `"applied": "unknown"`, it sends the same request with the same `Idempotency-Key` to the next gateway.
+     It never repeats a write to a group, which takes no key.
   2. `"applied": "no"` is a definite failure, unless an earlier attempt of the call may have taken effect. The
      checkers then verify that the call had no effect.
   3. A response that the API rules out raises `ContractViolated`, which makes the run INVALID.
@@ -115,12 +116,19 @@ class HttpObjects:
         return _authorization() | ({"Idempotency-Key": str(uuid.uuid4())} if self.sends_keys else {})
 
     async def call(
-        self, route: str, body: dict[str, Any], *, key: dict[str, str] | None = None, refusal: str = ""
+        self,
+        route: str,
+        body: dict[str, Any],
+        *,
+        key: dict[str, str] | None = None,
+        refusal: str = "",
+        may_repeat: bool = True,
     ) -> Response:
         """Make a call, with retries (invariant 1). Return a 200, or the error whose code is `refusal`.
 
         Args:
             key: the result of `new_key`.
+            refusal: may list several codes, separated by spaces.
 
         Raises:
             NotApplied: the call had no effect.
@@ -146,7 +154,7 @@ class HttpObjects:
                 if response.body["applied"] == "no":
                     raise response.failure()
                 is_retry, reason = True, str(response.failure())
-            if time.monotonic() > deadline:
+            if time.monotonic() > deadline or (is_retry and not may_repeat):
                 break
             await asyncio.sleep(RETRY_PAUSE_S)
         raise OutcomeUnknown(reason) if is_retry else NotApplied(reason)
@@ -180,7 +188,7 @@ def _parse(status: int, content: bytes, refusal: str) -> dict[str, Any]:
         is_allowed = status == 200 or (
             body["applied"] in (("no",) if status == _CONFLICT else ("no", "unknown"))
             and isinstance(body["message"], str)
-            and (body["error"] == refusal or status in _FAULT_STATUSES)
+            and (body["error"] in refusal.split() or status in _FAULT_STATUSES)
         )
     except (ValueError, KeyError, TypeError):
         is_allowed = False
@@ -237,7 +245,8 @@ class _Lease:
             remembers_retries: whether a retry gets the first response for as long as the lease is valid.
         """
         await self._sometimes_renew()
-        response = await self._client.call(route, {"lease": self._text, **fields}, refusal="lease_lost")
+        refusal = "lease_lost conflict" if route == "claim/reject" else "lease_lost"
+        response = await self._client.call(route, {"lease": self._text, **fields}, refusal=refusal)
         if response.status != 200 and self.is_valid and (remembers_retries or not response.is_retry):
             raise ContractViolated(f"{route} lost a lease within its valid_ms: {response.body}")
         return response
@@ -247,12 +256,12 @@ class _Handle:
     """A named object.
 
     Args:
-        time_limit: a queue's time limit for claims, which may end a lease within its `valid_ms`.
+        is_revocable: whether a time limit or a skip may end a claim's lease within its `valid_ms`.
     """
 
-    def __init__(self, client: HttpObjects, name: str, time_limit: float = 0.0) -> None:
-        self._client, self._name, self._time_limit = client, name, time_limit
-        self._trusts_validity = client.trusts_validity and not time_limit
+    def __init__(self, client: HttpObjects, name: str, *, is_revocable: bool = False) -> None:
+        self._client, self._name, self._is_revocable = client, name, is_revocable
+        self._trusts_validity = client.trusts_validity and not is_revocable
 
     def _lease_of(self, grant: Response) -> _Lease:
         return _Lease(self._client, grant, trusts_validity=self._trusts_validity)
@@ -357,8 +366,10 @@ class _Queue(_Handle):
         time_limit: float = 0.0,
         retry_delay: float | None = None,
         group_limit: int | None = None,
+        deliveries_max: int | None = None,
+        dead_letter: str | None = None,
     ) -> None:
-        super().__init__(client, name, time_limit)
+        super().__init__(client, name, is_revocable=bool(time_limit or group_limit))
 
     async def put(
         self,
@@ -381,16 +392,29 @@ class _Queue(_Handle):
     async def cancel(self, *, key: str) -> bool:
         return bool((await self._write("queue/cancel", deduplication_key=key)).body["cancelled"])
 
+    async def skip(self, group: str) -> bool:
+        return bool((await self._change_group("queue/skip", group))["skipped"])
+
+    async def clear_group(self, group: str) -> int:
+        return int((await self._change_group("queue/clear-group", group))["cleared"])
+
+    async def _change_group(self, route: str, group: str) -> dict[str, Any]:
+        body = {"name": self._name, "group": group}
+        response = await self._client.call(route, body, refusal="conflict", may_repeat=False)
+        if response.status != 200:  # no Python client has declared the dead-letter queue yet
+            raise response.failure()
+        return response.body
+
     async def qsize(self) -> int:
         return int((await self._read("queue/size"))["size"])
 
     def claim(self, timeout: float) -> _Claim:
-        return _Claim(self._client, self._name, self._time_limit, timeout)
+        return _Claim(self._client, self._name, timeout, is_revocable=self._is_revocable)
 
 
 class _Claim(_Handle):
-    def __init__(self, client: HttpObjects, name: str, time_limit: float, wait_s: float) -> None:
-        super().__init__(client, name, time_limit)
+    def __init__(self, client: HttpObjects, name: str, wait_s: float, *, is_revocable: bool) -> None:
+        super().__init__(client, name, is_revocable=is_revocable)
         self._wait_s = wait_s
 
     def __await__(self) -> Generator[Any, None, _Claim]:
@@ -410,6 +434,12 @@ class _Claim(_Handle):
 
     async def nack(self, delay: float) -> None:
         await self._settle("claim/nack", delay_ms=_ms(delay))
+
+    async def snooze(self, delay: float) -> None:
+        await self._settle("claim/snooze", delay_ms=_ms(delay))
+
+    async def reject(self, reason: str) -> None:
+        await self._settle("claim/reject", reason=reason)
 
     async def _settle(self, route: str, **fields: Any) -> None:
         response = await self._lease.end(route, remembers_retries=True, **fields)

@@ -1,19 +1,23 @@
 """Groups workload: at most `group_limit` items of a group are in progress, and none overtakes past the limit.
 
 An item is *ahead* of a delivery of its group if it was put before the delivered item, or was itself delivered
-earlier. It then holds one of the group's slots until it is acknowledged, also while it waits for a retry. So
-a delivery must have fewer than `group_limit` unfinished items ahead, which with a limit of 1 is FIFO order.
+earlier. It then holds one of the group's slots until it has finished, also while it snoozes or waits for a
+retry. So a delivery must have fewer than `group_limit` unfinished items ahead, which with a limit of 1 is
+FIFO order.
 
-An item is certainly unfinished until an ack of its last delivery is invoked. Fencing tokens order deliveries.
+An item is certainly unfinished until a call is invoked that may have finished it: an ack of its last
+delivery; for a dead letter, a reject or a skip; for an item that has vanished, a clear. Fencing tokens order
+deliveries. Skips and clears do not say which items they hit, so they are confined to one group each.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, islice, product
 from typing import Any, Final, NamedTuple
 
 from jepsen_tests.clients.worker import Outcome, Worker
@@ -26,47 +30,66 @@ PUT_UNGROUPED: Final = "put_ungrouped"  # the same, with the group None
 CLAIM: Final = "claim_grouped"  # the result is [item, fencing token, group]
 ACK: Final = "ack_grouped"  # the value is the result of the claim
 NACK: Final = "nack_grouped"
+SNOOZE: Final = "snooze_grouped"
+REJECT: Final = "reject_grouped"
+SKIP: Final = "skip_group"  # the value is the group; the result says whether an item was skipped
+CLEAR: Final = "clear_group"  # the value is the group; the result is the number of dropped items
 FINAL_DRAIN: Final = "drain_grouped_finally"  # the result has a list of claims for each batch
+FINAL_DEAD_LETTERS: Final = "list_dead_letters_finally"
 LIMITS: Final = {"ordered": 1, "limited": 2}  # by the queue's name prefix
 UNGROUPED: Final = "ungrouped"  # the name prefix of the queues that stand in before cluster version 9
 GROUPS: Final = ("a", "a", "a", "b", "b", "c")  # uneven, so that one group has a backlog
+SKIPPED_GROUP: Final = "b"
+CLEARED_GROUP: Final = "c"
 WAIT_S: Final = 0.1
 WORK_S: Final = (0.0, 0.0, 0.02, 0.1)
 RETRY_DELAYS_S: Final = (0.0, 0.02, 0.1)
-_FUNCTIONS: Final = frozenset({PUT, PUT_UNGROUPED, CLAIM, ACK, NACK, FINAL_DRAIN})
+_FUNCTIONS: Final = frozenset(
+    {PUT, PUT_UNGROUPED, CLAIM, ACK, NACK, SNOOZE, REJECT, SKIP, CLEAR, FINAL_DRAIN, FINAL_DEAD_LETTERS}
+)
+_ENDINGS: Final = {ACK: 65, NACK: 15, SNOOZE: 13, REJECT: 7}  # how a claim ends, in percent
+_DELIVERIES_MAX: Final = 1_000_000  # never reached; before version 10, a dead-letter queue needs a limit
 _DRAIN_WAIT_S: Final = 5.0  # far beyond any retry delay
 _DRAINED_AT: Final = 2**62  # after every call; the history of a restored cluster has a clock of its own
 
 
 class Groups:
-    """Puts, claims and retries grouped items, on queues with a limit of 1 and of 2."""
+    """Puts, retries, snoozes, rejects, skips and clears grouped items, with group limits of 1 and 2."""
 
     description = "grouped items, delivered in order and within their limit"
 
     async def step(self, worker: Worker) -> None:
-        act = _put if worker.rng.random() < 0.45 else _claim
+        (act,) = worker.rng.choices((_put, _claim, _intervene), (42, 52, 6))
         prefix = worker.rng.choice(sorted(LIMITS))
         key = worker.key(prefix)  # a step makes up to two calls, on one of two queues
         if not worker.take_call_budget(key):
             return
         options: dict[str, Any] = {"group_limit": LIMITS[prefix], "retry_delay": 0}
+        options |= {"deliveries_max": _DELIVERIES_MAX, "dead_letter": _dead_letters_of(key)}
         outcome = await act(worker, await worker.objects.make_handle("Queue", key, **options), key)
-        if isinstance(outcome.result, UnsupportedVersion):  # keep up the load until the cluster is upgraded
+        # Keep up the load until the cluster is upgraded.
+        if isinstance(outcome.result, UnsupportedVersion) and act is not _intervene:
             key = worker.key(UNGROUPED)
             await act(worker, await worker.objects.make_handle("Queue", key, retry_delay=0), key)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Drain every queue."""
+        """Drain every queue, and list its dead letters."""
         for key in sorted(set().union(*(keys.get(f, set()) for f in _FUNCTIONS))):
             await worker.call(FINAL_DRAIN, key, None, _drain(await worker.objects.make_handle("Queue", key)))
+            dead_letters = await worker.objects.make_handle("Queue", _dead_letters_of(key))
+            await worker.call(FINAL_DEAD_LETTERS, key, None, _values_in(dead_letters))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
-            drains = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
-            if drains:
-                yield from _Checker(key_calls, drains[0]).problems()
+            first = {call.f: call for call in reversed(key_calls) if call.type == "ok"}
+            if FINAL_DRAIN in first and FINAL_DEAD_LETTERS in first:
+                yield from _Checker(key_calls, first[FINAL_DRAIN], first[FINAL_DEAD_LETTERS]).problems()
             else:
                 yield Problem(what=key, text="the final drain failed", is_proven=False)
+
+
+def _dead_letters_of(key: str) -> str:
+    return f"{key}.dead"
 
 
 async def _put(worker: Worker, queue: Any, key: str) -> Outcome:
@@ -81,7 +104,7 @@ async def _put(worker: Worker, queue: Any, key: str) -> Outcome:
 
 
 async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
-    """Claim an item, hold it briefly, and then acknowledge or retry it."""
+    """Claim an item, hold it briefly, and then end the claim."""
     objects, rng = worker.objects, worker.rng
     claim: Any = None
 
@@ -93,12 +116,30 @@ async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
     claimed = await worker.call(CLAIM, key, None, take())
     if claimed.is_ok:
         await asyncio.sleep(rng.choice(WORK_S))
-        if rng.random() < 0.75:
-            await worker.call(ACK, key, claimed.result, objects.invoke(claim.ack))
-        else:
-            work = objects.invoke(claim.nack, rng.choice(RETRY_DELAYS_S))
-            await worker.call(NACK, key, claimed.result, work)
+        delay_s = rng.choice(RETRY_DELAYS_S)
+        methods = {
+            ACK: (claim.ack,),
+            NACK: (claim.nack, delay_s),
+            SNOOZE: (claim.snooze, delay_s),
+            REJECT: (claim.reject, "never"),
+        }
+        (f,) = rng.choices(list(_ENDINGS), list(_ENDINGS.values()))
+        ending = await worker.call(f, key, claimed.result, objects.invoke(*methods[f]))
+        if f in (SNOOZE, REJECT) and ending.type == "fail":  # a refusal leaves the claim held
+            await worker.call(NACK, key, claimed.result, objects.invoke(*methods[NACK]))
     return claimed
+
+
+async def _intervene(worker: Worker, queue: Any, key: str) -> Outcome:
+    if worker.rng.random() < 0.7:
+        return await worker.call(SKIP, key, SKIPPED_GROUP, worker.objects.invoke(queue.skip, SKIPPED_GROUP))
+    return await worker.call(
+        CLEAR, key, CLEARED_GROUP, worker.objects.invoke(queue.clear_group, CLEARED_GROUP)
+    )
+
+
+async def _values_in(queue: Any) -> list[int]:
+    return [item.value async for item in queue.items()]
 
 
 async def _drain(queue: Any) -> list[list[Any]]:
@@ -144,13 +185,20 @@ class _Item:
     Attributes:
         position: its index in its put.
         fences: the fencing tokens of its known deliveries.
-        unfinished_until: when the first ack that may have finished it was invoked.
+        queued_at: when the last call was invoked that shows the item unfinished: its put, or a claim.
+        unfinished_until: when the first call that may have finished it was invoked.
     """
 
     put: Call
     position: int
+    queued_at: int
     fences: set[int] = field(default_factory=set)
     unfinished_until: float = math.inf
+
+    @property
+    def group(self) -> str | None:
+        group: str | None = self.put.value[0]
+        return group
 
     def was_put_before(self, other: _Item) -> bool:
         if self.put is other.put:
@@ -161,16 +209,20 @@ class _Item:
 class _Checker:
     """The checker for all calls on one queue."""
 
-    def __init__(self, calls: Sequence[Call], final: Call) -> None:
-        self._final = final
+    def __init__(self, calls: Sequence[Call], final: Call, dead_letters: Call) -> None:
+        self._final, self._dead_letters = final, dead_letters
+        self._dead = Counter[int](dead_letters.result)
         self._limit = next((LIMITS[one] for one in LIMITS if final.key.startswith(one)), math.inf)
         self._items = {
-            item: _Item(call, position)
+            item: _Item(call, position, call.called_at)
             for call in calls
             if call.f in (PUT, PUT_UNGROUPED) and call.type != "fail"
             for position, item in enumerate(call.value[1])
         }
-        self._acks = [call for call in calls if call.f == ACK and call.type != "fail"]
+        self._acks, self._rejects, self._skips, self._clears = (
+            [call for call in calls if call.f == f and call.type != "fail"]
+            for f in (ACK, REJECT, SKIP, CLEAR)
+        )
         claims = [call for call in calls if call.f == CLAIM and call.type == "ok"]
         drained = [
             _Delivery(item, fence, group, _DRAINED_AT + 2 * number, final)
@@ -181,29 +233,78 @@ class _Checker:
         for delivery in self._deliveries:
             if item := self._items.get(delivery.item):
                 item.fences.add(delivery.fence)
+                item.queued_at = max(item.queued_at, delivery.call.called_at)
+        self._note_endings(drained)
+
+    def _note_endings(self, drained: Sequence[_Delivery]) -> None:
+        """Set each item's `unfinished_until`."""
         # An ack proves no delivery: in a history that ends at a backup, the backup may lack its claim.
-        endings = [(ack.value[0], ack.value[1], ack.called_at) for ack in self._acks]
+        rejects = [reject for reject in self._rejects if reject.value[0] in self._dead]
+        endings = [(call.value[0], call.value[1], call.called_at) for call in (*self._acks, *rejects)]
         endings += [(one.item, one.fence, one.granted_by + 1) for one in drained]  # after the whole batch
         for number, fence, invoked_at in endings:
             if (item := self._items.get(number)) and fence >= max(item.fences, default=0):
                 item.unfinished_until = min(item.unfinished_until, invoked_at)
+        skips = [skip for skip in self._skips if skip.type != "ok" or skip.result]
+        finished = {call.value[0] for call in (*self._acks, *rejects) if call.type == "ok"}
+        for number in self._items.keys() - finished - {one.item for one in drained}:
+            item = self._items[number]
+            for call in skips if number in self._dead else self._clears:
+                if call.value == item.group and (call.returned_at or math.inf) > item.queued_at:
+                    item.unfinished_until = min(item.unfinished_until, call.called_at)
 
     def problems(self) -> Iterator[Problem]:
         """Yield the first problem, if any. The later checks rely on `_strays`."""
-        yield from islice(chain(self._strays(), self._redeliveries(), self._overruns(), self._losses()), 1)
+        checks = self._strays, self._redeliveries, self._wrong_dead_letters, self._survivors
+        yield from islice(chain(*(check() for check in (*checks, self._overruns, self._losses))), 1)
 
     def _strays(self) -> Iterator[Problem]:
         for one in self._deliveries:
-            if one.item not in self._items or self._items[one.item].put.value[0] != one.group:
+            if one.item not in self._items or self._items[one.item].group != one.group:
                 yield self._problem(
                     f"{one.item} came from group {one.group}, but was never put there", one.call
                 )
 
     def _redeliveries(self) -> Iterator[Problem]:
-        for ack in self._acks:
-            item, fence, _ = ack.value
-            if ack.type == "ok" and fence < max(self._items[item].fences):
-                yield self._problem(f"{item} was delivered again although it was acknowledged", ack)
+        for call in (*self._acks, *self._rejects):
+            item, fence, _ = call.value
+            if call.type == "ok" and fence < max(self._items[item].fences):
+                ending = "acknowledged" if call.f == ACK else "rejected"
+                yield self._problem(f"{item} was delivered again although it was {ending}", call)
+
+    def _wrong_dead_letters(self) -> Iterator[Problem]:
+        """Each dead letter has its own reject or skip, and each successful skip has its own dead letter."""
+        acked = {ack.value[0] for ack in self._acks if ack.type == "ok"}
+        acked |= {one.item for one in self._deliveries if one.call is self._final}
+        for number, count in self._dead.items():
+            item = self._items.get(number)
+            if item is None or count > 1 or number in acked:
+                text = f"the dead letter {number} is a duplicate, or was never put"
+                yield self._problem(text, self._dead_letters)
+            elif item.unfinished_until == math.inf:
+                text = f"{number} is a dead letter, but was neither rejected nor skipped"
+                yield self._problem(text, item.put, self._dead_letters)
+        for group in {skip.value for skip in self._skips}:
+            dead = {number for number in self._dead if self._items[number].group == group}
+            fewest = len(dead - {reject.value[0] for reject in self._rejects})
+            most = len(dead - {reject.value[0] for reject in self._rejects if reject.type == "ok"})
+            skips = [skip for skip in self._skips if skip.value == group]
+            certain = sum(skip.result for skip in skips if skip.type == "ok")
+            if certain > most or certain + sum(skip.type != "ok" for skip in skips) < fewest:
+                text = (
+                    f"{certain} skips of group {group} succeeded, but {fewest} to {most} items were skipped"
+                )
+                yield self._problem(text, *skips, self._dead_letters)
+
+    def _survivors(self) -> Iterator[Problem]:
+        """No item that was in a group before its clear is delivered afterwards, even as a retry."""
+        for clear, one in product(self._clears, self._deliveries):
+            put = self._items[one.item].put
+            if clear.type == put.type == "ok" and clear.value == one.group:
+                is_later = one.call is self._final or one.call.called_at > (clear.returned_at or math.inf)
+                if is_later and (put.returned_at or math.inf) < clear.called_at:
+                    text = f"{one.item} was delivered although group {one.group} was cleared"
+                    yield self._problem(text, put, clear, one.call)
 
     def _overruns(self) -> Iterator[Problem]:
         for one in sorted(self._deliveries, key=lambda one: one.fence):
@@ -212,7 +313,7 @@ class _Checker:
                 number: item
                 for number, item in self._items.items()
                 if item is not delivered
-                and item.put.value[0] == one.group
+                and item.group == one.group
                 and (item.was_put_before(delivered) or min(item.fences, default=math.inf) < one.fence)
                 and (item.unfinished_until > one.granted_by or max(item.fences, default=0) > one.fence)
             }
@@ -229,7 +330,7 @@ class _Checker:
             # A put is atomic, so one item proves that a put with an unknown outcome took effect.
             has_effect = item.put.type == "ok" or any(self._items[one].fences for one in item.put.value[1])
             if has_effect and item.unfinished_until == math.inf:
-                text = f"{number} is lost, or its group is stuck: it was neither acknowledged nor drained"
+                text = f"{number} is lost, or its group is stuck: nothing finished it, and it was not drained"
                 yield Problem(what=item.put.key, text=text, calls=[item.put, self._final], lost=item.put)
 
     def _problem(self, text: str, *calls: Call) -> Problem:

@@ -30,24 +30,31 @@ def assert_problem(workload: str, history: History, expected: str | None) -> Non
 def play(key: str, script: str) -> History:
     """Build a sequential history of group "a" from steps such as "put 1 2, claim 1, ack? 1, drain 2 / 3".
 
-    A "?" marks an unknown outcome, and a "!" a failure. A slash separates the final drain's batches.
+    A "?" marks an unknown outcome, and a "!" a failure. A slash separates the final drain's batches. A skip
+    or a clear has its result as its argument, and "dead" lists the dead letters.
     """
     history, claims = History(), dict[int, list[Any]]()
     group, fences = None if key == UNGROUPED else "a", iter(range(100, 200))
-    for step in script.split(", "):
+    endings = {"ack": groups.ACK, "nack": groups.NACK, "snooze": groups.SNOOZE, "reject": groups.REJECT}
+    for step in (script if "dead" in script else f"{script}, dead").split(", "):
         verb, _, rest = step.partition(" ")
         kind, verb = {"?": "info", "!": "fail"}.get(verb[-1], "ok"), verb.rstrip("?!")
         batches = [[int(item) for item in batch.split()] for batch in rest.split("/") if batch]
         if verb == "drain":
             drained = [[[item, next(fences), group] for item in batch] for batch in batches]
             history.call(groups.FINAL_DRAIN, None, drained, key=key)
+        elif verb == "dead":
+            history.call(groups.FINAL_DEAD_LETTERS, None, list(map(int, rest.split())), key=key)
+        elif verb in ("skip", "clear"):
+            result = int(rest) if rest else None
+            history.call(groups.SKIP if verb == "skip" else groups.CLEAR, group, result, key=key, kind=kind)
         elif verb == "put":
             history.call(groups.PUT, [group, batches[0]], key=key, kind=kind)
         elif verb == "claim":
             claims[int(rest)] = [int(rest), next(fences), group]
             history.call(groups.CLAIM, None, claims[int(rest)], key=key)
         else:
-            history.call(groups.ACK if verb == "ack" else groups.NACK, claims[int(rest)], key=key, kind=kind)
+            history.call(endings[verb], claims[int(rest)], key=key, kind=kind)
     return history
 
 
@@ -71,6 +78,32 @@ def play(key: str, script: str) -> History:
         (ORDERED, "put? 1 2, drain 1", "2 is lost"),
         (ORDERED, "put 1, claim 1, ack 1, drain 1", "delivered again although it was acknowledged"),
         (ORDERED, "put! 1, drain 1", "never put there"),
+        (ORDERED, "put 1 2, claim 1, snooze 1, claim 1, ack 1, drain 2", None),
+        (ORDERED, "put 1 2, claim 1, snooze 1, claim 2, ack 2, drain 1", OVERTAKEN),
+        (ORDERED, "put 1, claim 1, snooze 1, drain", "1 is lost"),
+        (ORDERED, "put 1 2, claim 1, reject 1, drain 2, dead 1", None),
+        (ORDERED, "put 1 2, claim 1, reject? 1, drain 2, dead 1", None),
+        (ORDERED, "put 1 2, claim 1, reject? 1, drain 1 / 2", None),
+        (ORDERED, "put 1, claim 1, reject 1, drain", "1 is lost"),
+        (ORDERED, "put 1, claim 1, reject 1, drain 1", "delivered again although it was rejected"),
+        (ORDERED, "put 1, claim 1, reject 1, drain, dead 1 1", "is a duplicate"),
+        (ORDERED, "put 1, claim 1, reject! 1, drain, dead 1", "neither rejected nor skipped"),
+        (ORDERED, "put 1 2, claim 1, nack 1, skip 1, drain 2, dead 1", None),
+        (ORDERED, "put 1 2, claim 1, skip?, ack! 1, drain 2, dead 1", None),
+        (ORDERED, "put 1 2, claim 1, nack 1, claim 2, ack 2, skip 1, drain, dead 1", OVERTAKEN),
+        (ORDERED, "put 1, claim 1, skip 1, ack 1, drain, dead 1", "is a duplicate"),
+        (ORDERED, "put 1, claim 1, skip 1, drain 1, dead 1", "is a duplicate"),
+        (ORDERED, "put 1, claim 1, skip 1, drain", "1 skips of group a succeeded, but 0 to 0"),
+        (ORDERED, "put 1 2, claim 1, skip 1, drain, dead 1 2", "1 skips of group a succeeded, but 2 to 2"),
+        (ORDERED, "put 1, claim 1, skip 0, drain, dead 1", "neither rejected nor skipped"),
+        (ORDERED, "skip?, put 1, drain, dead 1", None),
+        (ORDERED, "put 1 2 3, claim 1, clear 2, nack 1, put 4, drain 4", None),
+        (ORDERED, "put 1 2, claim 1, clear 1, reject 1, drain", None),
+        (ORDERED, "put 1 2, clear?, drain 1 / 2", None),
+        (ORDERED, "put 1 2, clear 1, drain 2", "2 was delivered although group a was cleared"),
+        (ORDERED, "put 1, claim 1, clear 0, nack 1, claim 1, ack 1, drain", "although group a was cleared"),
+        (ORDERED, "put 1, clear 1, put 2, drain", "2 is lost"),
+        (ORDERED, "put 1, clear!, drain", "1 is lost"),
         (LIMITED, "put 1 2 3 4, claim 2, claim 1, ack 2, claim 3, ack 3, drain 1 4", None),
         (LIMITED, "put 1 2 3, claim 1, claim 2, claim 3, ack 1, ack 2, ack 3, drain", "[1, 2] ahead"),
         (LIMITED, "put 1 2 3, claim 1, nack 1, claim 2, claim 3, ack 2, ack 3, drain 1", "[1, 2] ahead"),
@@ -95,12 +128,14 @@ def test_groups_checker_orders_only_successive_puts_of_one_group(
     history = History().call(groups.PUT, ["a", [1]], key=ORDERED, at=(1, 2))
     history.call(groups.PUT, [group, [2]], key=ORDERED, at=second_put_at, process=2)
     history.call(groups.FINAL_DRAIN, None, [[[2, 7, group]], [[1, 8, "a"]]], key=ORDERED)
+    history.call(groups.FINAL_DEAD_LETTERS, None, [], key=ORDERED)
     assert_problem("groups", history, problem)
 
 
 def test_groups_checker_finds_an_ignored_group() -> None:
     history = History().call(groups.PUT, ["a", [1]], key=ORDERED)
     history.call(groups.FINAL_DRAIN, None, [[[1, 7, None]]], key=ORDERED)
+    history.call(groups.FINAL_DEAD_LETTERS, None, [], key=ORDERED)
     assert_problem("groups", history, "1 came from group None")
 
 
@@ -112,6 +147,7 @@ def test_groups_checker_follows_a_group_into_a_restored_cluster(drained: list[in
     history = play(ORDERED, "put 1 2 3, claim 1, ack 1, claim 2, ack 2, drain 3")
     batches = [[[item, 1000 + number, "a"]] for number, item in enumerate(drained)]
     restored = History().call(groups.FINAL_DRAIN, None, batches, key=ORDERED)
+    restored.call(groups.FINAL_DEAD_LETTERS, None, [], key=ORDERED)
     backup = Backup(name="restored-0", begun_at=int(2.5 * S), ended_at=int(10.5 * S))
     assert (not list(check_backup("groups", calls(history), backup, calls(restored)))) == is_valid
 
