@@ -7,7 +7,7 @@ import pytest
 
 from raftcoord import NoAnswer, aio
 from raftcoord.client.timeouts import CANCEL_GRACE_S
-from raftcoord.objects.queue.operations import REQUEUED
+from raftcoord.objects.queue.client.batch import REQUEUED
 from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.runtime import Runtime
 from tests.support.autojump_loop import LoopClock
@@ -63,7 +63,7 @@ async def fail_once(jobs, numbers):
     """Fail these items as a crash would. The other items stay fresh, and all keep their places."""
     async with await jobs.claim_many(1000) as claims:
         for number in numbers:
-            await claims[number].nack(0, reason=REQUEUED.decode())
+            await claims[number].nack(0, reason=REQUEUED)
 
 
 def hold_back(peer, *kinds):

@@ -7,8 +7,8 @@ import pytest
 
 from raftcoord import CallTimeout, aio
 from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.queue.client.batch import REQUEUED
 from raftcoord.objects.queue.client.last_failure import Described
-from raftcoord.objects.queue.operations import REQUEUED
 from tests.support.queue_helpers import (
     assert_times_out,
     fail_once,
@@ -82,7 +82,7 @@ async def test_item_runs_alone_once_it_has_used_half_of_its_deliveries(deliverie
     async with filled(3, deliveries_max=deliveries_max) as (_, jobs):
         while len(claims := await jobs.claim_many(3)) == 3:
             for claim in claims:
-                await claim.nack(0, reason=REQUEUED.decode())
+                await claim.nack(0, reason=REQUEUED)
         assert (len(claims), claims[0].deliveries) == (1, batched_max + 1)
 
 
@@ -108,7 +108,7 @@ async def fail_all(jobs, history):
             if letter == "s":
                 await claim.snooze(0)
             else:
-                await claim.nack(0, reason=REQUEUED.decode() if letter == "c" else "429")
+                await claim.nack(0, reason=REQUEUED if letter == "c" else "429")
 
 
 @pytest.mark.parametrize(
