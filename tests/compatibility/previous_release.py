@@ -35,6 +35,7 @@ MOVED: Final = {
     "testing/queue_model.py": "simulator/checks/queue_model.py",
     "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
 }
+_CLOSE: Final = "    close = property(lambda self: self.delete)\n\n"
 # The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
 UPGRADE_STEPS: Final = {
     "tests/integration/test_variable_schema_changes.py": (
@@ -43,6 +44,11 @@ UPGRADE_STEPS: Final = {
     ),
     "raftcoord/server/config/settings.py": ('] = "manual"', '] = "auto"'),  # `bootstrap`
     "raftcoord/objects/queue/client/declarations.py": ("and not stored:", "and False:"),  # dead_letter=False
+    "raftcoord/cli/commands/queue_options.py": ("given = drop", "given = True or drop"),  # --drop-failed
+    "raftcoord/objects/queue/client/handle.py": ("    async def delete(", f"{_CLOSE}    async def delete("),
+    "raftcoord/objects/queue/client/sync.py": ("    def delete(", f"{_CLOSE}    def delete("),
+    "raftcoord/objects/semaphore/handle.py": ("    async def delete(", f"{_CLOSE}    async def delete("),
+    "raftcoord/objects/semaphore/sync.py": ("    def delete(", f"{_CLOSE}    def delete("),
     "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
 }
 
