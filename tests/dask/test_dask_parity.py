@@ -18,8 +18,8 @@ import raftcoord
 from raftcoord import dask as ours
 from raftcoord.dask import RaftcoordPlugin, settings
 from raftcoord.dask.futures import HOLDER_PREFIX
+from raftcoord.dask.own_objects import warn_client
 from raftcoord.dask.queue import StoredQueue
-from raftcoord.dask.scheduler_plugin import ScopeKeeper
 from raftcoord.dask.variable import StoredVariable
 from tests.dask.dask_world import dask_client, in_async_client, start_dask
 from tests.support.full_store import STORE_BYTES_MAX, full_store
@@ -83,11 +83,10 @@ def test_tasks_get_worker_scope_while_its_client_connects(raftcoord_cluster, nam
 def test_warning_does_not_disturb_connecting_client(redirect):
     with redirect() as client:
         scheduler = client.cluster.scheduler
-        keeper = scheduler.plugins[ScopeKeeper.name]
         handle_stream = scheduler.handle_stream
 
         def warn_before_first_batch(comm, extra):
-            keeper._own_objects._report("Variable", "own")
+            warn_client(scheduler, extra["client"], "own Variable 'own'")
             return handle_stream(comm=comm, extra=extra)
 
         scheduler.handle_stream = warn_before_first_batch
@@ -382,12 +381,11 @@ def test_namespace_variable_is_used_as_typed(typed, expected, monkeypatch, caplo
     assert not caplog.messages
 
 
-def test_number_in_yaml_and_unknown_key_warn(refused_address, monkeypatch, caplog):
+def test_number_in_yaml_warns(refused_address, monkeypatch, caplog):
     monkeypatch.setenv("DASK_RAFTCOORD__NAMESPACE", "1")  # overridden below
-    with dask.config.set({"raftcoord": {"namespace": 112, "redirct": True, "session_ttl": "5s"}}):
+    with dask.config.set({"raftcoord": {"namespace": 112, "session_ttl": "5s"}}):
         assert RaftcoordPlugin(refused_address).namespace == "112"
-    unknown, number = caplog.messages
-    assert "raftcoord.redirct is ignored" in unknown
+    (number,) = caplog.messages
     assert "dask_namespace_is_number" in number
     with dask.config.set({"raftcoord.namespace": 1.10}), pytest.raises(TypeError, match="put it in quotes"):
         RaftcoordPlugin(refused_address)
