@@ -74,6 +74,8 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Oracle, "check_response", watched)
     one = msgspec.structs.replace(calling(), clients=tuple(map(_plan, THEMES)))
     parking = Step(kind="put_grouped", name="jobs", count=2), Step(kind="queue_status", name="jobs")
+    calls = "put_grouped claim_snooze skip put_grouped claim_reject requeue_group clear_group"
+    outcomes = tuple(Step(kind=kind, name="work2", timeout_ms=200, count=3) for kind in calls.split())
     for scenario in (
         one,
         PROFILES["recipes"](2),
@@ -83,6 +85,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["job_controls"](1),
         PROFILES["unused_objects"](1),
         msgspec.structs.replace(one, clients=(ClientPlan(threads=(parking,)),)),
+        msgspec.structs.replace(one, clients=(ClientPlan(threads=(outcomes * 4,)),)),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests
