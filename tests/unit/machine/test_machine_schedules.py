@@ -9,7 +9,20 @@ from typing import Any
 
 import pytest
 
-from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Put, Size
+from raftcoord.objects.queue.operations import (
+    Claim,
+    Close,
+    Configure,
+    Get,
+    Items,
+    Move,
+    Nack,
+    Put,
+    Reason,
+    Reject,
+    Size,
+    Snooze,
+)
 from raftcoord.objects.queue.options import Options
 from raftcoord.objects.schedule import fired, state
 from raftcoord.objects.schedule.operations import (
@@ -240,6 +253,23 @@ def test_item_awaiting_retry_blocks_scheduled_runs_only_in_version_3(
     cluster.take(BEGIN + 1000, seen_ms=BEGIN)
     cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000)
     assert cluster.taken(client) == ([] if cluster.machine.version == 3 else [1000])
+
+
+@pytest.mark.parametrize("cluster", [10], indirect=True)
+@pytest.mark.parametrize("is_snoozed", [True, False])
+def test_snoozed_item_or_requeued_dead_letter_holds_back_scheduled_runs(cluster, client, is_snoozed):
+    client.send(Configure(JOBS, Options(dead_letters=b"\xa4dead")))
+    client.send(Keep(NAME, definition(LAST)))
+    cluster.take(BEGIN, seen_ms=0)
+    _, (fence, *_) = client.send(Claim(JOBS))
+    if is_snoozed:
+        client.send(Snooze(JOBS, fence, 60_000))
+    else:
+        client.send(Reject(JOBS, fence, Reason()))
+        client.send(Move(b"\xa4dead", JOBS, 1))
+    cluster.restore()
+    cluster.take(BEGIN + 1000, seen_ms=BEGIN)
+    assert (cluster.waiting, cluster.machine.schedules.missed) == (1, 1)
 
 
 def test_schedule_backlog_counts_only_own_items_since_version_4(
