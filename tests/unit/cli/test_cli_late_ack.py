@@ -7,7 +7,7 @@ import types
 import pytest
 
 from raftcoord import aio
-from raftcoord.cli.commands.queue import _ack_through_outage
+from raftcoord.cli.commands.queue_claim import _ack_through_outage
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.runtime import Runtime
 from tests.support.autojump_loop import LoopClock, let_pass
