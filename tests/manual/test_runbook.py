@@ -36,6 +36,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "systemctl enable ": "`runbook.Host` starts the service",
     "systemctl disable ": "simulated hosts never start the service automatically",
     "systemctl daemon-reload": "`test_systemd_service.py` runs it",
+    "raftcoord upgrade --force": "`test_upgrade_dropping_queues.py` runs it",
     "docker ": "`make test-containers` runs the Docker guide",
     "kubectl ": "`test_pods.py` runs it, in `make package`",
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
