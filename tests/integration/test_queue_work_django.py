@@ -54,6 +54,42 @@ async def main():
 
 asyncio.run(main())
 """,
+    "asyncio beside a slow query": """
+async def main():
+    has_begun, is_done = threading.Event(), threading.Event()
+
+    def slow_query():
+        has_begun.set()
+        assert is_done.wait(20), "a job without a query waited for Django's thread"
+
+    async def handle(claim):
+        if claim.value == "slow":
+            await sync_to_async(slow_query)()
+        else:
+            is_done.set()
+            mixed.stop_claims()
+
+    async with aio.Client(sys.argv[1]):
+        mixed = aio.Queue(jobs.name + "-mixed")
+        await mixed.put("slow")
+        worker = asyncio.create_task(mixed.work(handle, concurrency=2))
+        await asyncio.to_thread(has_begun.wait)
+        await mixed.put("no query")
+        await worker
+        assert await mixed.unfinished() == 0
+
+asyncio.run(main())
+jobs.work(insert, timeout=0)
+""",
+    "database access is blocked": """
+from unittest import mock
+
+seen = []
+with mock.patch.object(type(connection.cursor().db), "ensure_connection", side_effect=RuntimeError):
+    jobs.work(lambda claim: seen.append(claim.value), timeout=0)  # as under pytest-django, without its mark
+jobs.put_many(seen)
+jobs.work(insert, timeout=0)
+""",
     "atomic": """
 with transaction.atomic():
     jobs.work(insert, timeout=0)

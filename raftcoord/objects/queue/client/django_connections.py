@@ -5,6 +5,7 @@ Otherwise, one dropped connection would fail every later job of its thread. Djan
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import Any
 
@@ -16,12 +17,28 @@ def in_use() -> Any:
 
 
 def close_obsolete(connections: Any, *, only_failed: bool = False) -> None:
-    for each in connections.all(initialized_only=True):
-        # With one slot, an open transaction is the caller's, as in a `TestCase`.
-        if not each.in_atomic_block and (each.errors_occurred or (each.autocommit and not only_failed)):
-            each.close_if_unusable_or_obsolete()
+    """Never raises: the job may not need the database, which a test runner can block, for example."""
+    with contextlib.suppress(Exception):
+        for each in connections.all(initialized_only=True):
+            # With one slot, an open transaction is the caller's, as in a `TestCase`.
+            if not each.in_atomic_block and (each.errors_occurred or (each.autocommit and not only_failed)):
+                each.close_if_unusable_or_obsolete()
 
 
-async def close_failed(connections: Any) -> None:
-    """Django runs all async queries in one thread, so a healthy connection may be serving another job."""
-    await sys.modules["asgiref.sync"].sync_to_async(close_obsolete)(connections, only_failed=True)
+class AsyncConnections:
+    """The connections of the one thread in which Django runs all async queries.
+
+    A healthy connection may be serving another job, so it is not closed, and no job waits for that thread.
+    """
+
+    def __init__(self) -> None:
+        self._known: list[Any] | None = None
+
+    async def close_failed(self, connections: Any) -> None:
+        if self._known is None or any(each.errors_occurred for each in self._known):
+            await sys.modules["asgiref.sync"].sync_to_async(self._close_failed)(connections)
+
+    def _close_failed(self, connections: Any) -> None:
+        close_obsolete(connections, only_failed=True)
+        with contextlib.suppress(Exception):  # an unused database may lack its driver
+            self._known = connections.all()
