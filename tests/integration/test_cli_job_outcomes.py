@@ -83,6 +83,25 @@ def test_one_group_is_skipped_listed_requeued_and_cleared(cli, client):
     assert jobs.dead_letters().qsize() == 0
 
 
+def test_advice_under_one_groups_listing_requeues_only_that_group(cli, client):
+    jobs = Queue("advised", client=client, dead_letter="advised-dead")
+    for group in ("anna", "ben"):
+        jobs.put(group, group=group)
+        jobs.claim().reject("gone")
+    for listing in (("advised", "--dead-letters"), ("advised-dead",)):
+        err = cli("queue", "items", *listing, "--group", "ben").err
+        assert err == "To requeue this group's dead letters: raftcoord queue requeue advised --group ben\n"
+        assert cli("queue", "items", *listing, "--group", "carl").err == ""
+
+
+def test_skipped_job_that_was_waiting_names_no_worker(cli, client):
+    jobs = Queue("unnamed", client=client, dead_letter="unnamed-dead")
+    jobs.put("a", group="anna")
+    jobs.claim().snooze("1h")
+    assert jobs.skip("anna")
+    assert " ago: skipped by an operator" in cli("queue", "items", "unnamed-dead", "--details").out
+
+
 @pytest.mark.parametrize("command", ["clear", "requeue", "items", "skip"])
 def test_empty_group_never_selects_all_items(cli, client, command):
     jobs = Queue(f"whole-{command}", client=client)

@@ -263,6 +263,7 @@ def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
         ),
         (("get", "x"), 2, "Did you mean `raftcoord queue get` or `raftcoord variable get`?"),
         (("variable", "list"), 2, "Did you mean `raftcoord ls`? Commands of `raftcoord variable`: "),
+        (("queue", "close", "x"), 2, "Did you mean `raftcoord rm`?"),
         (("queue", "length", "x"), 2, "Did you mean `raftcoord queue size`?"),
         (("member", "add", "r4"), 2, "Example: `raftcoord member add r4 --peer host4:7401`"),
         ((), 2, "Missing command. Commands of `raftcoord`: "),

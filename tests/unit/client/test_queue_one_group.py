@@ -96,9 +96,16 @@ async def test_group_of_an_ungrouped_claim_selects_nothing(tmp_path):
             jobs.clear_group(None),
             jobs.skip(None),
         ):
-            with pytest.raises(TypeError, match="group must be"):
+            with pytest.raises(TypeError, match="not None: None names no group"):
                 await call
         assert await jobs.qsize() == 0
+
+
+async def test_dead_letter_that_is_no_name_asks_for_one(tmp_path):
+    async with jobs_at(tmp_path) as jobs:
+        for mistake in (True, jobs):
+            with pytest.raises(TypeError, match="dead_letter must be the name of a queue"):
+                await jobs.configure(dead_letter=mistake)
 
 
 async def test_version_9_lists_a_group_and_names_the_upgrade_for_the_rest(tmp_path):
