@@ -35,7 +35,7 @@ def test_cli_semaphore_run_reports_lost_lease_if_semaphore_was_closed() -> None:
     with raftcoord.Client(peer.address, set_as_default=False) as client:
         semaphore = raftcoord.Semaphore(1, "n", client)
         assert semaphore.acquire()
-        with pytest.raises(CommandError, match="was closed, and its leases are invalid") as lost:
+        with pytest.raises(CommandError, match="was deleted, and its leases are invalid") as lost:
             make_grant(semaphore).release(0)
         assert lost.value.code is Exit.LOCK_LOST
     call(peer.__aexit__(None, None, None))

@@ -289,7 +289,7 @@ async def test_closed_semaphore_rejects_acquire_and_sends_no_release(peer: Peer,
     semaphore = aio.Semaphore(2, "s", client)
     async with semaphore:
         await semaphore.delete()
-    with pytest.raises(RuntimeError, match="closed"):
+    with pytest.raises(RuntimeError, match="was deleted"):
         await semaphore.acquire()
     assert not peer.of(semaphores.Release), "a lost lease must not be released"
     assert peer.asked(semaphores.Acquire) == [semaphores.Acquire(b"\xa1s", 2)]
