@@ -264,7 +264,7 @@ async def _update(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _update_in_transaction(caller: Caller, step: Step, value: str) -> None:
-    variable = _handle(caller, step.name)
+    variable = aio.Variable[int](step.name, client=caller.objects.client)  # also in a synchronous client
 
     async def function(transaction: aio.Transaction) -> int:
         total: int = await transaction.get(variable, 0) + step.count
