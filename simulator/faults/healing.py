@@ -175,8 +175,11 @@ class Healing:
     def _has_healed(self, incident: _Incident) -> bool:
         host, own_id = incident.host, incident.own_id
         if own_id in host.lost_ids or host.is_retired:
-            membership = self._world.operator.agreed_membership()
-            return membership is not None and membership.is_settled and membership.find(own_id) is None
+            return self._is_no_member(own_id)
+        # Its member was removed while it tried to rejoin, so only `member add` could admit it.
+        was_admitted = bool(self._tracker.records_of(own_id))
+        if host.lost_ids and not was_admitted and all(map(self._is_no_member, (own_id, *host.lost_ids))):
+            return True
         store = host.disk.store
         if host.view is None or not is_active(host.view) or VOTE_FLOOR_PATH in store.files:
             return False
@@ -193,6 +196,10 @@ class Healing:
         return not (
             host.corruptions or is_doomed or self._world.raft_checks.durable[own_id].before_corruption
         )
+
+    def _is_no_member(self, replica_id: str) -> bool:
+        membership = self._world.operator.agreed_membership()
+        return membership is not None and membership.is_settled and membership.find(replica_id) is None
 
     def _check_recover(self, incident: _Incident) -> None:
         if incident.has_data:
