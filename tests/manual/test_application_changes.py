@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import raftcoord
-from raftcoord import (
+from raftcoord import MessagesMissed, (
     Client,
     InconsistentCount,
     InconsistentMaxLeases,
@@ -37,7 +37,7 @@ ROWS = [
     ("Queue option", "Queue", primitives.queue_options, InconsistentOptions),
     ("Dead-letter queue", "Queue", primitives.dead_letter_queue, "lost or dead-lettered"),
     *(
-        ("Topic retention", "Pub", partial(primitives.topic_retention, option=option), "were dropped")
+        ("Topic retention", "Pub", partial(primitives.topic_retention, option=option), MessagesMissed)
         for option in OPTIONS_BY_TITLE["Topic retention"]
     ),
     ("Idle expiry", "Event Latch Semaphore Pub", primitives.idle_expiry, None),

@@ -90,7 +90,6 @@ async def topic_retention(app, option, is_safe=True):
         while await process.pause():
             while sub.offset < (await aio.Pub("news", process.client).status()).next_offset:
                 app.done.append(await sub.get())
-                assert not sub.missed, "messages were dropped"
 
     await app.deploy(subscriber=subscriber, producer=publisher(**old))
     if is_safe:
