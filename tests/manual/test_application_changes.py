@@ -10,13 +10,14 @@ from pathlib import Path
 import pytest
 
 import raftcoord
-from raftcoord import MessagesMissed, (
+from raftcoord import (
     Client,
     InconsistentCount,
     InconsistentMaxLeases,
     InconsistentOptions,
     InconsistentParties,
     LocalCluster,
+    MessagesMissed,
     Queue,
     WrongType,
     aio,
