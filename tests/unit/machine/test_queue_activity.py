@@ -27,6 +27,8 @@ def test_queue_summary_has_failures_takes_and_waiting_producers(version):
     activity = {"failures": 3, "takes": 3, "producers": [producer.session]}
     extra = {"activity": activity} if version >= QUEUE_ACTIVITY_SINCE else {}
     assert harness.ask(ops.Summarize(JOBS))[1].options == {"maxsize": 2, **extra}
+    worker.send(ops.Claim(JOBS))  # a running delivery has not failed yet
+    assert harness.ask(ops.Summarize(JOBS))[1].options.get("activity", activity)["failures"] == 3
 
 
 @both_sides
