@@ -40,6 +40,8 @@ _SHORT_TIMEOUT_CALLS: Final = frozenset(
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
 )
+# In an outage, these raise only after one more read with the client's default timeout.
+_ASKS_ONCE_MORE: Final = frozenset({"event_wait", "latch_wait"})
 TIMEOUT_TOLERANCE: Final = 1.3  # factor by which a call may overrun its timeout
 _OVERRUN_MS_MIN: Final = 1  # for the simulated CPU time of a call's event loop iterations
 CALLS_AFTER_HEAL: Final = 5  # per thread; enough to show that the cluster has recovered
@@ -194,6 +196,8 @@ class Caller:
     def _check_timeout(self, step: Step, record: Record, elapsed_s: float) -> None:
         """Check that a call kept its timeout, even if it consists of several requests."""
         timeout_ms = step.timeout_ms or 0
+        if record.kind in _ASKS_ONCE_MORE:
+            timeout_ms += self.host.plan.timeout_ms
         allowed_s = max(TIMEOUT_TOLERANCE * timeout_ms, timeout_ms + _OVERRUN_MS_MIN) / 1000 + CANCEL_GRACE_S
         if step.kind in self._waits and step.timeout_ms and elapsed_s > allowed_s:
             self.fail("no call outlasts its timeout", f"{record} timed out only after {elapsed_s:.3f} s")
