@@ -11,7 +11,7 @@ import weakref
 import pytest
 
 import raftcoord
-from raftcoord.client import fencing
+from raftcoord.client import fencing, logs
 from raftcoord.objects.queue.client import work as work_module
 from tests.support.autojump_loop import until
 
@@ -96,4 +96,11 @@ async def test_job_in_a_thread_has_the_callers_client_and_fence(rig):
 
     seen = []
     await rig.fill(2)
-    assert seen == [(await asyncio.to_thread(run), 1)] * 2
+    empty = contextvars.Context()  # the main thread's context has the fences that earlier tests left held
+    assert seen == [(await asyncio.to_thread(empty.run, run), 1)] * 2
+
+
+async def test_loop_that_runs_its_own_log_handlers_waits_for_no_thread():
+    """A simulated run would otherwise depend on real time, and not replay."""
+    with pytest.raises(StopIteration):
+        logs.records_handled().send(None)
