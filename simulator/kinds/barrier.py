@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import count
 from typing import Any, Final
 
 from raftcoord import aio
@@ -51,7 +50,11 @@ class Barriers(ObjectKind):
         self.broken: set[bytes] = set()
         self.rounds: dict[bytes, list[Party]] = {}  # in order of first arrival
         self.called_at: dict[bytes, int] = {}  # the latest roll call of each round
-        self._clock = count(1)
+        self._clock = 0  # not `itertools.count`, which `deepcopy` refuses from Python 3.14
+
+    def _tick(self) -> int:
+        self._clock += 1
+        return self._clock
 
     def names(self) -> Iterable[bytes]:
         return {*self.broken, *(wait.object_key[1] for wait in self.waits())}
@@ -86,7 +89,7 @@ class Barriers(ObjectKind):
 
     def _enter(self, name: bytes, session_id: int) -> None:
         """Record an answer to a roll call, or a new party."""
-        now = next(self._clock)
+        now = self._tick()
         if called := self._called(name, session_id):
             last_called = min(called, key=lambda party: party.hold.fence.assigned if party.hold else 0)
             last_called.hold = None
@@ -99,11 +102,11 @@ class Barriers(ObjectKind):
         parties = self.rounds[name]
         if not others or parties[-1].arrived_at < self.called_at.get(name, 0):
             return False
-        self.called_at[name] = next(self._clock)
+        self.called_at[name] = self._tick()
         for wait in others:
             party = next(party for party in parties if party.session == wait.session and not party.hold)
             party.hold = Hold(wait.session, Number())
-            party.hold.fence.value = -next(self._clock)  # never revealed, and released after all grants
+            party.hold.fence.value = -self._tick()  # never revealed, and released after all grants
             self.store.finish(wait, (Code.READ_AGAIN, None))
         return True
 
