@@ -154,7 +154,7 @@ with raftcoord.Client({cluster.address!r}, session_ttl="1h"), raftcoord.Lock("st
 
 
 def test_docs_queue_worker_finishes_its_job_on_sigterm(cluster: LocalCluster) -> None:
-    blocks = BLOCK.findall((DOCS / "primitives/queues.md").read_text("utf-8"))
+    blocks = BLOCK.findall((DOCS / "primitives/workers.md").read_text("utf-8"))
     [worker_source] = [source for _, _, source in blocks if "SIGTERM" in source]
     source = f"""
 import sys, raftcoord
