@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, 
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from benchmarks.harness.figures import Figure
 from benchmarks.harness.lockstep import ROLES, Lockstep, Profile, gather, with_cluster
@@ -36,6 +36,12 @@ LONE_CALLS: Final = 10
 BATCHED_CALLS: Final = 2  # per client
 PRODUCTION_LOAD: Final = "token-set"  # with TLS, a prefix token and a namespace
 VECTOR_FLOATS: Final = 1536
+JOBS: Final = 2000  # per call of a load in `JOB_LOADS`
+PREFETCH: Final = 1000
+CONCURRENCY: Final = 50
+GROUPS: Final = 500
+PRODUCTION_OPTIONS: Final[dict[str, Any]] = {"deliveries_max": 5, "dead_letter": "dead", "time_limit": 600}
+HEADERS: Final = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
 _WAIT_ITERATIONS: Final = 12  # enough for a request to start waiting on the leader
 
 Call: TypeAlias = Callable[[], Awaitable[object]]
@@ -143,6 +149,52 @@ async def _typed(client: aio.Client) -> Call:
     return set_and_get
 
 
+async def _consume(queue: aio.Queue[bytes]) -> None:
+    async for claim in queue.claims(0, prefetch=PREFETCH):
+        async with claim:
+            assert claim.value == VALUE
+
+
+async def _batched_jobs(client: aio.Client) -> Call:
+    queue = aio.Queue[bytes]("queue", client=client)
+    await queue.put_many([VALUE] * JOBS)
+    return partial(_consume, queue)
+
+
+async def _batched_production_jobs(client: aio.Client) -> Call:
+    queue = aio.Queue[bytes]("queue", client=client, **PRODUCTION_OPTIONS)
+    await queue.put_many([VALUE] * JOBS, headers=HEADERS)
+    return partial(_consume, queue)
+
+
+async def _batched_grouped_jobs(client: aio.Client) -> Call:
+    queue = aio.Queue[bytes]("queue", client=client, group_limit=1)
+    await gather(queue.put_many([VALUE] * (JOBS // GROUPS), group=str(group)) for group in range(GROUPS))
+
+    async def consume_all() -> None:
+        while await queue.unfinished():  # `claims(0)` ends while the other items are parked
+            await _consume(queue)
+
+    return consume_all
+
+
+async def _worked_jobs(client: aio.Client) -> Call:
+    queue = aio.Queue[bytes]("queue", client=client)
+    await queue.put_many([VALUE] * JOBS)
+
+    async def handle(claim: aio.Claim[bytes]) -> None:
+        assert claim.value == VALUE
+
+    return partial(queue.work, handle, concurrency=CONCURRENCY, timeout=0)
+
+
+# Loads whose call consumes a backlog of `JOBS` jobs. They are counted per job.
+JOB_LOADS: Final[dict[str, Callable[[aio.Client], Awaitable[Call]]]] = {
+    "jobs": _batched_jobs,
+    "jobs-production": _batched_production_jobs,
+    "jobs-groups": _batched_grouped_jobs,
+    "jobs-work": _worked_jobs,
+}
 # For each load: the function that prepares a client's call, and the number of clients.
 LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
     "set": (_set, 1),
@@ -157,6 +209,7 @@ LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
     "watch": (_watch, 1),
     "typed": (_typed, 1),
     PRODUCTION_LOAD: (_set, 1),
+    **{load: (prepare, 1) for load, prepare in JOB_LOADS.items()},
 }
 
 
@@ -168,12 +221,22 @@ async def _repeat(call: Call, times: int) -> None:
 def _profile(cluster: Lockstep, load: str) -> dict[str, dict[str, float]]:
     """Run a load, and return the bytecodes per call, by role and function."""
     prepare, client_count = LOADS[load]
+    if load in JOB_LOADS:
+        return _profile_jobs(cluster, prepare)
     times = LONE_CALLS if client_count == 1 else BATCHED_CALLS
     calls = cluster.run(gather(map(prepare, cluster.clients(client_count))))
     # The first call fills caches, and finishes the work of timers that have just fired.
     cluster.count(gather(_repeat(call, 1) for call in calls))
     profiles = cluster.count(gather(_repeat(call, times) for call in calls))
     return {role: _per_call(profile, times * client_count) for role, profile in profiles.items()}
+
+
+def _profile_jobs(
+    cluster: Lockstep, prepare: Callable[[aio.Client], Awaitable[Call]]
+) -> dict[str, dict[str, float]]:
+    """Consume a backlog, and return the bytecodes per job, by role and function. The puts are not counted."""
+    (consume,) = cluster.run(gather(map(prepare, cluster.clients(1))))
+    return {role: _per_call(profile, JOBS) for role, profile in cluster.count(_repeat(consume, 1)).items()}
 
 
 def _per_call(profile: Profile, call_count: int) -> dict[str, float]:
@@ -247,9 +310,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="raftcoord-") as folder:
         loads = [load for load in LOADS if load in (options.loads or LOADS)]
         counts = count(loads, Path(folder), prints_profile=options.profile)
-    print(f"Python {PYTHON:6}", *(f"{role:>9}" for role in ROLES))
+    print(f"Python {PYTHON:9}", *(f"{role:>9}" for role in ROLES))
     for load, roles in counts.items():
-        print(f"{load:13}", *(f"{bytecodes:9}" for bytecodes in roles.values()))
+        print(f"{load:16}", *(f"{bytecodes:9}" for bytecodes in roles.values()))
     record = read_record()
     if options.rewrite:
         record[PYTHON] = counts
