@@ -5,7 +5,6 @@ import contextvars
 import gc
 import logging
 import threading
-import time
 import weakref
 
 import pytest
@@ -13,7 +12,7 @@ import pytest
 import raftcoord
 from raftcoord.client import fencing, logs
 from raftcoord.objects.queue.client import work as work_module
-from tests.support.autojump_loop import until
+from tests.support.autojump_loop import let_pass, until
 
 blocking_only = pytest.mark.parametrize("form", ["blocking"])
 slots = pytest.mark.parametrize("concurrency", [1, 3])
@@ -39,20 +38,27 @@ async def test_failed_jobs_free_their_locals_although_the_log_is_slow(rig, concu
 
     class Slow(logging.Handler):
         def emit(self, record):
-            time.sleep(0.01)
+            may_log.wait()
             logged.append(record.exc_info[0])
 
-    alive, counts, logged = weakref.WeakSet(), [], []
+    alive, counts, logged, may_log = weakref.WeakSet(), [], [], threading.Event()
     monkeypatch.setattr(work_module.logger, "handlers", [Slow()])
     monkeypatch.setattr(work_module.logger, "propagate", False)  # pytest would keep the records
     await rig.fill(20, retry_delay="1h")
     gc.disable()
     try:
-        await rig.work(
+        task = rig.work(
             blocking if rig.is_blocking else handler, as_is=True, concurrency=concurrency, timeout=0
         )
+        if rig.is_blocking:  # the asyncio form logs on this loop, so no job can overtake its log
+            await until(lambda: len(counts) >= concurrency)
+            await let_pass(0.05)
+            assert len(counts) == concurrency
+        may_log.set()
+        await task
         assert (logged, len(alive)) == ([ValueError] * 20, 0)
     finally:
+        may_log.set()
         gc.enable()
     assert max(counts) <= concurrency + 1
 
