@@ -53,10 +53,11 @@ pathlib.Path("checkpoint").touch()
 
 
 @pytest.mark.text
-def test_slurm_guide_prints_the_shipped_scripts():
-    blocks = blocks_of((ROOT / "docs/integrations/slurm.md").read_text())
-    shipped = {path.name: path.read_text() for path in SCRIPTS.glob("*.*")}
-    assert {block.title: block.text for block in blocks if block.title} == shipped
+def test_slurm_guide_prints_or_links_the_shipped_scripts():
+    page = (ROOT / "docs/integrations/slurm.md").read_text()
+    unlinked = (path for path in SCRIPTS.glob("*.*") if f"(../../cluster/slurm/{path.name})" not in page)
+    printed = {block.title: block.text for block in blocks_of(page) if block.title}
+    assert printed == {path.name: path.read_text() for path in unlinked}
 
 
 @contextlib.contextmanager

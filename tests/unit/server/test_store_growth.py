@@ -74,6 +74,10 @@ async def unread_reply(name, ttl=None):
     await aio.Queue(name, unused_ttl=ttl).put(VALUE)
 
 
+async def parked_item(name):
+    await aio.Queue("jobs").put(VALUE, group=NAMES[0])
+
+
 async def dead_letter(name, ttl=None):
     await aio.Queue("failed").configure(unused_ttl=ttl or 0)
     jobs = aio.Queue("jobs", deliveries_max=1, dead_letter="failed", unused_ttl=ttl)
@@ -177,6 +181,7 @@ LOOPS = [
     Loop("QueueGroup", claim_from_group),
     Loop("Queue", configured_queue, "Empty queue with an option", close_queue),
     Loop("Queue", unread_reply, "Queue with an unread item", close_queue),
+    Loop("Queue", parked_item, "Parked item", close_shared_queues),
     Loop("Queue", dead_letter, "Dead letter", close_shared_queues),
     Loop("Queue", once, "Deduplication key", close_shared_queues),
     Loop("Pub Sub", topic, "Topic", lambda name: aio.Pub(name).delete()),
