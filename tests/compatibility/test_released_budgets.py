@@ -17,7 +17,7 @@ from tests.compatibility.release_records import breaks, read_facts, read_packed
 
 ADVICE = (
     "Replicas of different releases would diverge, so this needs a new cluster version: see "
-    '"Changing a released operation" in CONTRIBUTING.md.'
+    '"Changing a released operation" in tests/compatibility/README.md.'
 )
 RELEASES = releases_with("budgets.msgpack.xz")
 

@@ -29,7 +29,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.sampled]
 
-GUIDE = CLIENTS.parent / "docs/operations/tls.md"
+GUIDES = (CLIENTS / "go/README.md", CLIENTS / "typescript/README.md")
 PYTHON_KINDS = ("python", "dask", "celery")
 TTL_S = 10  # every holder's default
 
@@ -39,7 +39,7 @@ def commands(tmp_path_factory):
     """The command of each holder, by the name of its lock."""
     if missing := [program for program in ("go", "node", "npm") if shutil.which(program) is None]:
         pytest.skip(f"needs {' and '.join(missing)}")
-    samples = {block.title: block.text for block in blocks_of(GUIDE.read_text("utf-8"))}
+    samples = {block.title: block.text for guide in GUIDES for block in blocks_of(guide.read_text("utf-8"))}
     go, node = tmp_path_factory.mktemp("go"), tmp_path_factory.mktemp("node")
     (go / "main.go").write_text(samples["main.go"])
     (go / "go.mod").write_text(

@@ -5,6 +5,7 @@ That cluster tracks processes through /proc. With cgroups, Slurm signals only th
 
 import contextlib
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -13,7 +14,6 @@ import psutil
 import pytest
 
 from raftcoord import Client, Queue
-from tests.manual.pages import blocks_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -53,11 +53,10 @@ pathlib.Path("checkpoint").touch()
 
 
 @pytest.mark.text
-def test_slurm_guide_prints_or_links_the_shipped_scripts():
+def test_slurm_guide_links_the_shipped_scripts():
     page = (ROOT / "docs/integrations/slurm.md").read_text()
-    unlinked = (path for path in SCRIPTS.glob("*.*") if f"(../../cluster/slurm/{path.name})" not in page)
-    printed = {block.title: block.text for block in blocks_of(page) if block.title}
-    assert printed == {path.name: path.read_text() for path in unlinked}
+    linked = set(re.findall(r"\(\.\./\.\./cluster/slurm/(.+?)\)", page))
+    assert linked == {path.name for path in SCRIPTS.glob("*.*")}
 
 
 @contextlib.contextmanager
