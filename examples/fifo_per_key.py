@@ -9,7 +9,7 @@ limits.
 Prints:
     a worker crashed with order-1 created
     order-1: created (delivery 2), paid, shipped
-    order-2: created, canceled
+    order-2: created, cancelled
 """
 
 import os
@@ -19,7 +19,7 @@ from multiprocessing import get_context
 from raftcoord import Claim, Client, Queue
 
 NAME = "order events"
-ORDERS = {"order-1": ["created", "paid", "shipped"], "order-2": ["created", "canceled"]}
+ORDERS = {"order-1": ["created", "paid", "shipped"], "order-2": ["created", "cancelled"]}
 history: dict[str | None, list[str]] = {order: [] for order in ORDERS}
 
 
@@ -38,7 +38,7 @@ def record(claim: Claim[str]) -> None:
 
 if __name__ == "__main__":
     with Client():  # connects to your cluster, or starts a private one
-        events = Queue(NAME, type=str, group_limit=1)
+        events = Queue(NAME, type=str)
         for order, steps in ORDERS.items():
             events.put_many(steps, group=order)
         crashing = get_context("spawn").Process(target=crash)

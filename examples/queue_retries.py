@@ -10,7 +10,7 @@ Prints:
 from raftcoord import Client, Queue
 
 client = Client()  # connects to your cluster, or starts a private one
-mails = Queue("mails", retry_delay="500ms", deliveries_max=5, dead_letter="undelivered mails")
+mails = Queue("mails", deliveries_max=5, dead_letter="undelivered mails")
 mails.put_many(["zoe", "anna", "ben"])
 sent: dict[str, int] = {}
 

@@ -27,7 +27,7 @@ func main() {
 	}
 }
 
-// work handles jobs until ctx ends. Each result is stored together with its job's acknowledgement.
+// work handles jobs until ctx ends. Each result is stored together with its job's acknowledgment.
 func work(ctx context.Context, client *raftcoord.Client) error {
 	return raftcoord.NewQueue(client, "jobs").Work(ctx, func(ctx context.Context, job *raftcoord.Job) error {
 		var text string
