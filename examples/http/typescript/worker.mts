@@ -8,7 +8,7 @@ process.once("SIGTERM", () => stop.abort());
 const client = new Client({ tokenFile: process.env.RAFTCOORD_TOKEN_FILE });
 const jobs = client.queue<string>("jobs");
 await jobs.work(
-  // The result is stored together with the job's acknowledgement.
+  // The result is stored together with the job's acknowledgment.
   (job) => job.ack({ put: [{ name: "results", value: job.value.toUpperCase() }] }),
   { signal: stop.signal },
 );
