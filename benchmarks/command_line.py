@@ -13,7 +13,7 @@ from benchmarks.harness.figures import Figure
 from benchmarks.harness.host import file_system
 
 
-def make_parser(module: str, description: str) -> argparse.ArgumentParser:
+def make_parser(module: str, description: str, *, has_table: bool = True) -> argparse.ArgumentParser:
     """Return a parser with the options for a run's data and results."""
     parser = argparse.ArgumentParser(
         prog=f"python -m {module}",
@@ -22,7 +22,9 @@ def make_parser(module: str, description: str) -> argparse.ArgumentParser:
     )
     parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="for the servers' data")
     parser.add_argument("--json", type=Path, help="result file")
-    parser.add_argument("--page", action="store_true", help="update the table in the manual")
+    parser.set_defaults(page=False)
+    if has_table:
+        parser.add_argument("--page", action="store_true", help="update the table in the manual")
     return parser
 
 

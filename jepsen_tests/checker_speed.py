@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import math
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -29,7 +28,6 @@ from raftcoord.testing import UNKNOWN, CompareAndSet, Operation, Read, Register,
 
 CPU_MAX_S: Final = 30
 MEMORY_MAX_GIB: Final = 1
-PAGE: Final = Path(__file__).parents[1] / "docs/reference/checker.md"
 WORKLOADS: Final = (
     Workload(calls=10_000, clients=5, timeouts=46),
     Workload(calls=1_000_000, clients=64, timeouts=20_000),
@@ -47,7 +45,6 @@ _TITLES: Final = {"write": "Unique writes", "cas": "Compare-and-set", "add": "Co
 # The inputs, by their names in porcupine.go.
 _INPUTS: Final = {"GetNow": Read, "Set": Write, "CompareAndSet": CompareAndSet, "Add": models.Add}
 _ANSWERS: Final = {Verdict.LINEARIZABLE: "true", Verdict.NOT_LINEARIZABLE: "false"}
-_TABLE: Final = re.compile(r"^\| History \| Calls \|.*?\n(?=\n|\Z)", re.MULTILINE | re.DOTALL)
 
 
 def write_history(workload: Workload, path: Path) -> None:
@@ -107,18 +104,11 @@ def measure(command: list[str], workload: Workload) -> str:
 def main() -> None:
     """Print one table row per history."""
     parser = argparse.ArgumentParser(prog="python -m jepsen_tests.checker_speed", description=__doc__)
-    parser.add_argument("--page", action="store_true", help="also write the table into the manual")
     parser.add_argument("--check", type=Path, help=argparse.SUPPRESS)
     options, porcupine = parser.parse_args(), shutil.which("jepsen-porcupine")
     if options.check:
         return check_file(options.check)
-    if options.page and not porcupine:
-        parser.error("--page needs jepsen-porcupine; jepsen_tests/README.md says how to build it")
-    lines = [
-        "| History | Calls | Clients | Timeouts | raftcoord | Porcupine |",
-        "|---|---:|---:|---:|---:|---:|",
-    ]
-    print(*lines, sep="\n", flush=True)
+    print("| History | Calls | Clients | Timeouts | raftcoord | Porcupine |\n|---|---:|---:|---:|---:|---:|")
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "operations.jsonl")
         for workload in WORKLOADS:
@@ -131,10 +121,7 @@ def main() -> None:
             title = _TITLES[workload.writes] + f", {workload.deletes:.0%} deletes" * bool(workload.deletes)
             title += ", one stale read" * workload.is_stale
             sizes = f"{workload.calls:,} | {workload.clients} | {workload.timeouts:,}"
-            lines.append(f"| {title} | {sizes} | {ours} | {theirs} |")
-            print(lines[-1], flush=True)
-    if options.page:
-        PAGE.write_text(_TABLE.sub("\n".join([*lines, ""]), PAGE.read_text("utf-8")), "utf-8")
+            print(f"| {title} | {sizes} | {ours} | {theirs} |", flush=True)
     return None
 
 

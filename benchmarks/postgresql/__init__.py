@@ -1,1 +1,1 @@
-"""raftcoord beside a replicated PostgreSQL: `speed.py` measures throughput, and `drill.py` injects faults."""
+"""A replicated PostgreSQL: its clients for the queue benchmark, and a fault drill (`drill.py`)."""

@@ -1,132 +1,24 @@
-"""What one client process does in each workload: on raftcoord, with hand-written SQL, and with PgQueuer.
+"""PostgreSQL in the queue benchmark: hand-written SQL, and PgQueuer.
 
 Invariants:
-  1. Every client uses asyncio on uvloop, and one connection without TLS. Statements are prepared.
-  2. A worker acknowledges every job that it has recorded before it returns, so that a turn can be verified.
+  1. Every client uses asyncpg, and statements are prepared.
+  2. Each turn starts with new, analyzed tables, so PostgreSQL never pays for bloat or vacuum.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
-import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from threading import Barrier
-from typing import Any, Final, Literal
+from typing import Any
 
 from benchmarks.postgresql import database
-from benchmarks.systems.servers import START_TIMEOUT_S
-from raftcoord import aio
-
-NAME: Final = "bench"  # of the queue, the lock, the counter and PgQueuer's entrypoint
-PADDING: Final = b"x" * 248  # after an 8-byte job number
-_WARMUP_STEPS: Final = 20
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Workload:
-    """What each client process does.
-
-    Attributes:
-        at_once: how many jobs a worker runs concurrently, or fetches in one batch.
-        job_s: how long a job sleeps.
-        backlog_share: the part of `--jobs` that a turn starts with. Slow workloads need less.
-    """
-
-    title: str
-    operation: Literal["put", "jobs", "batch", "lock", "add"]
-    processes: tuple[int, ...] = (1,)
-    at_once: int = 1
-    job_s: float = 0
-    backlog_share: float = 0
-
-    @property
-    def warmup_steps(self) -> int:
-        return max(_WARMUP_STEPS, 2 * self.at_once)
-
-
-def job_value(number: int) -> bytes:
-    return number.to_bytes(8) + PADDING
-
-
-class Meter:
-    """Records the steps of one process, and times those between the warm-up and the end of the turn.
-
-    Attributes:
-        results: the result of every step, timed or not.
-        timed_steps, elapsed_s: the sample.
-    """
-
-    def __init__(self, workload: Workload, barrier: Barrier, seconds: float, steps_max: float) -> None:
-        self.workload = workload
-        self.results: list[Any] = []
-        self.timed_steps, self.elapsed_s, self.is_over = 0, 0.0, False
-        self._barrier, self._seconds, self._steps_max = barrier, seconds, steps_max
-        self._warmup_steps, self._started = workload.warmup_steps, math.inf
-
-    async def wait_for_all(self) -> None:
-        await asyncio.to_thread(self._barrier.wait, START_TIMEOUT_S)
-
-    def record(self, result: object) -> None:
-        self.results.append(result)
-        if len(self.results) == self._warmup_steps:
-            self._started = time.perf_counter()
-        elif len(self.results) > self._warmup_steps and not self.is_over:
-            self.timed_steps += 1
-            self.elapsed_s = time.perf_counter() - self._started
-            self.is_over = self.elapsed_s >= self._seconds or self.timed_steps >= self._steps_max
-
-    async def repeat(self, step: Callable[[], Awaitable[object]]) -> None:
-        await self.wait_for_all()
-        while not self.is_over:
-            self.record(await step())
-
-    async def run_job(self, value: bytes) -> None:
-        if self.workload.job_s:
-            await asyncio.sleep(self.workload.job_s)
-        self.record(int.from_bytes(value[:8]))
-
-
-async def raftcoord_client(address: str, meter: Meter, *, use_work: bool = False) -> None:
-    workload = meter.workload
-
-    async def lock_and_unlock() -> None:
-        await lock.acquire()
-        await lock.release()
-
-    async def handle(claim: aio.Claim[bytes]) -> None:
-        await meter.run_job(claim.value)
-        if meter.is_over:
-            queue.stop_claims()
-
-    async def loop(prefetch: int | None = None) -> None:
-        async for claim in queue.claims(prefetch=prefetch):
-            async with claim:
-                await handle(claim)
-
-    async with aio.Client(address):
-        queue, lock, value = aio.Queue[bytes](NAME), aio.Lock(NAME), job_value(0)
-        if workload.operation == "put":
-            await meter.repeat(lambda: queue.put(value))
-        elif workload.operation == "lock":
-            await meter.repeat(lock_and_unlock)
-        elif workload.operation == "add":
-            await meter.repeat(aio.Variable[int](NAME).add)
-        else:
-            await meter.wait_for_all()
-            if workload.operation == "batch":
-                await loop(workload.at_once)
-            elif use_work:
-                await queue.work(handle, concurrency=workload.at_once)
-            else:
-                await asyncio.gather(*(loop() for _ in range(workload.at_once)))
+from benchmarks.systems.postgresql import PostgresqlCluster
+from benchmarks.tasks.workloads import NAME, PADDING, Contender, Meter, job_value
 
 
 async def _take_with_row_locks(connection: Any, meter: Meter) -> None:
     take = await connection.prepare(database.TAKE.format(meter.workload.at_once))
-    await meter.wait_for_all()
+    await meter.start()
     await connection.execute("BEGIN")
     while not meter.is_over:
         for (body,) in await take.fetch():
@@ -147,7 +39,7 @@ async def _take_with_leases(connection: Any, meter: Meter) -> None:
         del running[job_id]
         freed.set()
 
-    await meter.wait_for_all()
+    await meter.start()
     while True:
         finished, done = done, []
         freed.clear()
@@ -205,8 +97,36 @@ async def pgqueuer_client(address: str, meter: Meter) -> None:
             return
         manager = pgqueuer.QueueManager(queries)
         manager.entrypoint(NAME)(handle)
-        await meter.wait_for_all()
+        await meter.start()
         if workload.operation == "batch":
             await manager.run(batch_size=workload.at_once)
         else:  # the largest batch that it allows for this concurrency
             await manager.run(batch_size=workload.at_once // 2, max_concurrent_tasks=workload.at_once)
+
+
+def _contender(cluster: PostgresqlCluster, client: Any, table: str, insert: str) -> Contender:
+    def reset(jobs: int) -> None:
+        bodies = f"int8send(n) || '{PADDING.decode()}' FROM generate_series(0::bigint, {jobs - 1}) n"
+        empty = "TRUNCATE jobs, counter, pgqueuer, pgqueuer_log; INSERT INTO counter VALUES (0, 0)"
+        cluster.sql(empty, f"INSERT INTO {table} {insert} {bodies}", *[f"ANALYZE {table}"] * bool(jobs))
+        cluster.settle()
+
+    def stored() -> tuple[int, int]:
+        cluster.settle()
+        jobs, counter = cluster.sql(f"SELECT count(*) FROM {table}", "SELECT n FROM counter").split()
+        return int(jobs), int(counter)
+
+    return Contender(cluster.address, client, reset, stored)
+
+
+def contenders(cluster: PostgresqlCluster) -> dict[str, Contender]:
+    """Create the tables, and return both contenders by name."""
+    database.create_tables(cluster)
+    insert = f"(priority, status, entrypoint, payload) SELECT 0, 'queued', '{NAME}',"
+    return {
+        database.SQL: _contender(cluster, sql_client, "jobs", "(body) SELECT"),
+        # PgQueuer has no locks or counters, and a worker takes at least two jobs.
+        database.PGQUEUER: _contender(cluster, pgqueuer_client, "pgqueuer", insert)._replace(
+            can_run=lambda workload: workload.operation == "put" or workload.at_once > 1
+        ),
+    }

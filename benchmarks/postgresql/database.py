@@ -1,16 +1,13 @@
-"""The tables and statements of the hand-written job queue, and the setup that both commands share."""
+"""The tables and statements of the hand-written job queue, and their setup."""
 
 from __future__ import annotations
 
-import argparse
-from collections.abc import Sequence
 from importlib import metadata
 from importlib.util import find_spec
 from typing import Any, Final
 
 import uvloop
 
-from benchmarks import command_line
 from benchmarks.systems import postgresql
 from benchmarks.systems.postgresql import PostgresqlCluster
 
@@ -70,15 +67,3 @@ def skip_reason() -> str | None:
         if find_spec(module) is None:
             return f'{module} is not installed. To install it: pip install ".[bench]"'
     return postgresql.skip_reason()
-
-
-def parse_options(parser: argparse.ArgumentParser, arguments: Sequence[str] | None) -> argparse.Namespace:
-    """Add `--alone`, and parse. `alone` is also set if PostgreSQL must be skipped."""
-    parser.add_argument("--alone", action="store_true", help="measure only raftcoord")
-    options = command_line.parse(parser, arguments)
-    if not options.alone and (reason := skip_reason()):
-        print(f"Skipping {SQL}, because {reason}")
-        options.alone = True
-    if options.page and options.alone:
-        parser.error(f"--page needs {SQL}")
-    return options

@@ -1,7 +1,7 @@
 """`python -m benchmarks.postgresql.drill`: whether a held lock and a running job survive a fault.
 
 A first process holds a lock and runs a job, and a second process waits for both. Each fault gets new
-clusters. The two systems run concurrently, because they mostly wait.
+clusters. The drills overlap, because they mostly wait.
 
 Invariants:
   1. The verdict comes from the holders' ledger, not from either system.
@@ -20,7 +20,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,17 +28,18 @@ from benchmarks import command_line, page
 from benchmarks.harness.clusters import raftcoord_cluster
 from benchmarks.harness.figures import OWN, Figure, Series
 from benchmarks.postgresql import database, holder
-from benchmarks.postgresql.clients import NAME
 from benchmarks.postgresql.database import SQL
 from benchmarks.postgresql.holder import PARTS, Event, read_ledger
 from benchmarks.systems.postgresql import postgresql_cluster
 from benchmarks.systems.servers import Servers
+from benchmarks.tasks.workloads import NAME
 from raftcoord import Client, Queue
 
 SECTION: Final = "postgresql-faults"
 DETECTION_S: Final = 10
 FREEZE_S: Final = 20
 _SETTLE_S: Final = 1.0  # for the second process's requests to arrive
+_STAGGER_S: Final = 6.0  # so that one fault's servers do not start during another fault
 _FINISH_TIMEOUT_S: Final = 30.0
 FAULTS: Final = {
     "leader-crash": "the leader or primary crashes",
@@ -186,15 +187,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--only", nargs="+", choices=FAULTS, default=list(FAULTS), help="faults")
     parser.add_argument("--seconds", type=float, default=65, help="how long to watch after each fault")
-    options = database.parse_options(parser, arguments)
+    parser.add_argument("--alone", action="store_true", help="measure only raftcoord")
+    options = command_line.parse(parser, arguments)
+    if not options.alone and (reason := database.skip_reason()):
+        print(f"Skipping {SQL}, because {reason}")
+        options.alone = True
+    if options.page and options.alone:
+        parser.error(f"--page needs {SQL}")
     systems, figures = [OWN] if options.alone else [OWN, SQL], []
     versions: list[str] = []
-    for fault in options.only:
-        with ThreadPoolExecutor(len(systems)) as threads:
-            running = [
+    running: dict[str, list[Future[tuple[dict[str, float], Sequence[str]]]]] = {}
+    with ThreadPoolExecutor(len(systems) * len(options.only)) as threads:
+        for fault in options.only:
+            time.sleep(_STAGGER_S * bool(running))
+            running[fault] = [
                 threads.submit(run_drill, each, fault, options.data_dir, options.seconds) for each in systems
             ]
-            outcomes = [each.result() for each in running]
+    for fault, drills in running.items():
+        outcomes = [each.result() for each in drills]
         lost = {part: after_s for results, _ in outcomes for part, after_s in results.items()}
         versions = [version for _, found in outcomes for version in found]
         others = {part: Series(values=(after_s,)) for part, after_s in lost.items()}

@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple
 
 from benchmarks.harness.figures import OWN
 from benchmarks.postgresql import database
-from benchmarks.postgresql.clients import NAME
 from benchmarks.postgresql.database import PGQUEUER, SQL
+from benchmarks.tasks.workloads import NAME
 from raftcoord import aio
 
 POLL_S: Final = 0.1

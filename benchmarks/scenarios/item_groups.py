@@ -1,6 +1,6 @@
 """Measures what queue groups cost the state machine, in CPU time and bytecodes. No replica runs.
 
-    python -m benchmarks.scenarios.item_groups --against COMMIT [--groups 100000 1000000] [--page]
+    python -m benchmarks.scenarios.item_groups --against COMMIT [--groups 100000 1000000]
 
 `--against` names a release without groups, whose bytecodes per job are the baseline.
 """
@@ -22,7 +22,6 @@ from typing import Any, Final
 
 import msgspec
 
-from benchmarks import page
 from benchmarks.compare import make_tree
 from benchmarks.harness import report
 from benchmarks.harness.figures import Figure, Series
@@ -195,7 +194,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--against", required=True, metavar="COMMIT", help="a release without groups")
     parser.add_argument("--groups", type=int, nargs="+", default=[100_000, 1_000_000], metavar="COUNT")
-    parser.add_argument("--page", action="store_true", help="also update the manual's table")
     arguments = parser.parse_args()
     gc.disable()  # a replica freezes its long-lived objects, so its collections do not grow with the store
     figures = list(_bytecodes(arguments.against))
@@ -205,9 +203,7 @@ def main() -> None:
         figures += _large_store(group_count)
         gc.collect()
     print(report.text(figures, "Queue groups"))
-    path = report.save_and_announce(figures, SECTION)
-    if arguments.page:
-        page.write([path])
+    report.save_and_announce(figures, SECTION)
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Celery benchmarks: throughput compared with Redis (`speed.py`), and a crash test (`crashes.py`)."""
+"""Benchmarks of work queues (`queues.py`, `worker.py`) and of Celery (`speed.py`, `crashes.py`)."""

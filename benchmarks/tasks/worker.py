@@ -37,7 +37,7 @@ _START_TIMEOUT_S: Final = 120.0
 
 
 class Workload(NamedTuple):
-    """A row of the table. One job at a time uses the blocking client, and several use asyncio."""
+    """One workload. One job at a time uses the blocking client, and several use asyncio."""
 
     title: str
     processes: int = 1
@@ -178,7 +178,7 @@ def _compare(cluster: RaftcoordCluster, workload: Workload, options: argparse.Na
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = command_line.make_parser(
-        "benchmarks.tasks.worker", "Benchmark Queue.work beside plain claims loops."
+        "benchmarks.tasks.worker", "Benchmark Queue.work beside plain claims loops.", has_table=False
     )
     command_line.add_workloads(parser, WORKLOADS, seconds=1.5, jobs=60_000)
     options, figures = command_line.parse(parser, arguments), []

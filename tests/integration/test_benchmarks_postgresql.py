@@ -1,9 +1,7 @@
-"""The PostgreSQL benchmark and fault drill, at a small size on real servers. They include PostgreSQL if it is
-installed."""
+"""The fault drill, at a small size on real servers. It includes PostgreSQL if it is installed."""
 
 import math
 import sys
-from dataclasses import replace
 
 import pytest
 
@@ -11,7 +9,7 @@ if sys.platform != "linux":
     pytest.skip("only Linux runs the benchmarks", allow_module_level=True)
 
 from benchmarks import page
-from benchmarks.postgresql import database, drill, speed
+from benchmarks.postgresql import database, drill
 from benchmarks.postgresql.holder import Event
 from benchmarks.systems import postgresql
 
@@ -26,16 +24,6 @@ def run(command, tmp_path, *arguments):
 
 
 @pytest.mark.slow
-def test_postgresql_benchmark_runs_and_verifies_every_workload(tmp_path, monkeypatch):
-    for name, workload in speed.WORKLOADS.items():
-        monkeypatch.setitem(speed.WORKLOADS, name, replace(workload, processes=(2,)))
-    figures = run(speed, tmp_path, "--rounds=1", "--seconds=0.05", "--jobs=500")
-    assert all(series.value > 0 for figure in figures for series in figure.systems.values())
-    others = [2, 1, 1, 2, 2, 2, 2, 2, 1, 1] if database.skip_reason() is None else [0] * 10
-    assert [len(figure.others) for figure in figures] == others
-
-
-@pytest.mark.slow
 def test_postgresql_drill_finds_second_holder_after_crash_only_in_postgresql(tmp_path, monkeypatch):
     [figure] = run(drill, tmp_path, "--alone", "--only", "leader-crash", "--seconds=2")
     assert [series.value for series in figure.systems.values()] == [math.inf, math.inf]
@@ -43,22 +31,6 @@ def test_postgresql_drill_finds_second_holder_after_crash_only_in_postgresql(tmp
         monkeypatch.setitem(drill.PARTS, database.SQL, drill.PARTS[database.SQL][:2])  # PgQueuer's takes long
         lost_after_s, _ = drill.run_drill(database.SQL, "leader-crash", tmp_path, watch_s=60)
         assert [math.isfinite(each) for each in lost_after_s.values()] == [True, True]
-
-
-@pytest.mark.parametrize(
-    ("workload", "good", "bad", "stored"),
-    [
-        ("put", [1, 2], [1, 2, 3], {"backlog": 0, "jobs": 2, "counter": 0}),
-        ("add", [2, 1], [1, 1], {"backlog": 0, "jobs": 0, "counter": 2}),
-        ("one", [0, 1], [0, 0], {"backlog": 5, "jobs": 3, "counter": 0}),
-        ("one", [0, 1], [0], {"backlog": 5, "jobs": 3, "counter": 0}),
-        ("one", [0, 1], [0, 1, 2], {"backlog": 5, "jobs": 3, "counter": 0}),
-    ],
-)
-def test_postgresql_benchmark_rejects_lost_and_repeated_work(workload, good, bad, stored):
-    speed.verify(speed.WORKLOADS[workload], good, **stored)
-    with pytest.raises(RuntimeError):
-        speed.verify(speed.WORKLOADS[workload], bad, **stored)
 
 
 @pytest.mark.parametrize(

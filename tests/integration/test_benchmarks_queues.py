@@ -1,38 +1,47 @@
 """The work queue benchmark, at a small size on real servers. It includes the installed peers."""
 
 import sys
-from itertools import combinations
+from dataclasses import replace
 
 import pytest
 
+if sys.platform != "linux":
+    pytest.skip("only Linux runs the benchmarks", allow_module_level=True)
+
 from benchmarks import page
-from benchmarks.systems import rabbitmq
-from benchmarks.systems.nats_server import NATS
 from benchmarks.tasks import queues
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")]
 
-
-def test_queue_benchmark_refills_the_queue_and_reports_each_round(tmp_path):
+@pytest.mark.slow
+def test_queue_benchmark_runs_and_verifies_every_workload(tmp_path, monkeypatch):
+    for name, workload in queues.WORKLOADS.items():
+        monkeypatch.setitem(queues.WORKLOADS, name, replace(workload, processes=(2,)))
     result = tmp_path / "result.json"
-    sizes = ["--rounds=2", "--seconds=0.2", "--jobs=1000"]
-    queues.main(["--only", "prefetch", "cumulative", *sizes, f"--data-dir={tmp_path}", f"--json={result}"])
-    _, (figure, cumulative, _) = page.read([result])[queues.SECTION]
-    assert cumulative.values == figure.values
-    assert list(cumulative.others) == ["RabbitMQ"] * rabbitmq.is_installed()
-    assert list(figure.others) == [*cumulative.others, *["nats", "nats-lazy"] * bool(NATS.version())]
-    rounds = [series.values for each in (figure, cumulative) for series in each.systems.values()]
-    assert all(len(values) == 2 and min(values) > 0 for values in rounds)
+    queues.main(["--rounds=2", "--seconds=0.05", "--jobs=500", f"--data-dir={tmp_path}", f"--json={result}"])
     assert list(tmp_path.iterdir()) == [result]
+    _, figures = page.read([result])[queues.SECTION]
+    rounds = [series.values for figure in figures for series in figure.systems.values()]
+    assert all(len(values) == 2 and min(values) > 0 for values in rounds)
+    has_sql, has_rabbitmq, has_nats = (reason is None for reason in queues.skip_reasons().values())
+    sql, library = ["PostgreSQL"] * has_sql, ["PgQueuer"] * has_sql
+    brokers = ["RabbitMQ"] * has_rabbitmq + ["nats", "nats-lazy"] * has_nats
+    everything = sql + library + brokers
+    others = [everything, *[sql + brokers] * 3, *[sql + library] * 3, everything, everything, sql, sql]
+    assert [list(figure.others) for figure in figures] == others
+    assert figures[1].others == figures[3].others  # one measurement serves all of raftcoord's forms
 
 
 @pytest.mark.parametrize(
-    ("setup", "same"),
+    ("workload", "good", "bad", "stored"),
     [
-        (queues.Workload.setup, ("prefetch", "cumulative")),
-        (queues.Workload.amqp_setup, ("loop", "ack-with-next")),
+        ("put", [1, 2], [1, 2, 3], {"backlog": 0, "jobs": 2, "counter": 0}),
+        ("add", [2, 1], [1, 1], {"backlog": 0, "jobs": 0, "counter": 2}),
+        ("one", [0, 1], [0, 0], {"backlog": 5, "jobs": 3, "counter": 0}),
+        ("one", [0, 1], [0], {"backlog": 5, "jobs": 3, "counter": 0}),
+        ("one", [0, 1], [0, 1, 2], {"backlog": 5, "jobs": 3, "counter": 0}),
     ],
 )
-def test_queue_benchmark_shares_a_measurement_only_between_equal_setups(setup, same):
-    setups = {name: setup(workload) for name, workload in queues.WORKLOADS.items()}
-    assert [(a, b) for a, b in combinations(setups, 2) if setups[a] == setups[b]] == [same]
+def test_queue_benchmark_rejects_lost_and_repeated_work(workload, good, bad, stored):
+    queues.verify(queues.WORKLOADS[workload], good, **stored)
+    with pytest.raises(RuntimeError):
+        queues.verify(queues.WORKLOADS[workload], bad, **stored)

@@ -13,9 +13,10 @@ from unittest.mock import Mock
 import pytest
 
 from benchmarks import page
-from benchmarks.harness import plot, report, targets
+from benchmarks.harness import report, targets
 from benchmarks.harness.cases import (
     CASES,
+    PRODUCTION_CASES,
     REAL_ROUND_TRIP,
     ROUND_TRIPS_MS,
     SYNC,
@@ -30,6 +31,7 @@ from benchmarks.systems.etcd import ETCD
 from benchmarks.systems.raftcoord_replicas import RAFTCOORD
 from benchmarks.systems.system import Setup
 from benchmarks.systems.zookeeper import ZOOKEEPER
+from benchmarks.tasks import queues
 
 
 def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
@@ -51,8 +53,8 @@ def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
     ]
 
 
-def saved(path: Path, day: int, *figures: Figure) -> Path:
-    about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": ["etcd 3.5", "redis 7"]}
+def saved(path: Path, day: int, *figures: Figure, systems: Sequence[str] = ("etcd 3.5", "redis 7")) -> Path:
+    about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": systems}
     report.save(figures, about | {"raftcoord": f"0.{day}", "measured_at": f"2030-01-0{day}T00:00:00"}, path)
     return path
 
@@ -69,17 +71,7 @@ def text_of(pages: Sequence[Path]) -> str:
 
 
 def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
-    sections = (
-        "production",
-        "pubsub",
-        "fanout",
-        "topics",
-        "failover",
-        "http",
-        "calls",
-        "growth",
-        "noisy-neighbor",
-    )
+    sections = ("production", "failover", "slow-sync", "celery", "growth")
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
         for each in sections
@@ -107,7 +99,7 @@ def test_benchmark_failover_targets_apply_only_to_frozen_leader(
 
 def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copies: list[Path]) -> None:
     etcd = {"etcd": Series(values=(1, 8, 2))}
-    figure = Figure(name="a read", unit="ms", section="http", values=(1, 4, 6), others=etcd)
+    figure = Figure(name="a read", unit="ms", section="slow-sync", values=(1, 4, 6), others=etcd)
     page.write([saved(tmp_path / "a", 1, figure)], copies)
     assert "| a read | 4 ms | 2 ms | 2.00 (0.50–3.00) |" in text_of(copies)
     assert "raftcoord 0.1, etcd 3.5; medians of 3 rounds." in text_of(copies)
@@ -153,39 +145,28 @@ def test_benchmarks_page_leaves_cell_of_unmeasured_system_empty(tmp_path: Path, 
     assert "| both | 1/s | 2/s | 3/s | 0.50 (0.50–0.50) |\n| one | 1/s |  | 3/s |  |" in text
 
 
-def test_benchmarks_page_shows_nats_variants_only_in_their_table(tmp_path: Path, copies: list[Path]) -> None:
-    names = ("etcd", "nats", "nats-raw", "nats-lazy")
-    others = {name: Series(values=(value,)) for value, name in enumerate(names, start=2)}
-    sections, _ = page.PARTS["side-by-side"]
-    figures = [Figure(name=each, unit="/s", section=each, values=(1,), others=others) for each in sections]
-    page.write([saved(tmp_path / "a", 1, *figures)], copies)
-    parts = {part["name"]: part[0] for part in page.PART.finditer(text_of(copies))}
-    assert "| sets | 1/s | 2/s | 3/s |\n" in parts["side-by-side"]
-    assert "| sets | 4/s | 5/s |\n" in parts["nats"]
-    assert "etcd" not in parts["nats"]
+def test_readme_table_has_the_figures_and_versions_of_two_runs(tmp_path: Path, copies: list[Path]) -> None:
+    def figures(section: str, names: list[str], other: str) -> list[Figure]:
+        others = {other: Series(values=(2,))}
+        return [Figure(name=name, unit="/s", section=section, values=(1,), others=others) for name in names]
 
-
-def test_benchmarks_page_plot_link_resolves() -> None:
-    assert f"]({page.PLOT})" in page.PAGE.read_text("utf-8")
-    assert (page.PAGE.parent / page.PLOT).is_file()
-
-
-def test_benchmark_results_update_table_on_secondary_page(tmp_path: Path, copies: list[Path]) -> None:
-    etcd = {"etcd": Series(values=(6,))}
-    load = Figure(name="a load", unit="ms", section="noisy-neighbor", values=(3,), others=etcd)
-    page.write([saved(tmp_path / "a", 1, load)], copies)
-    assert ["| a load | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False]
-
-
-def test_noisy_neighbor_table_shows_worst_round(tmp_path: Path, copies: list[Path]) -> None:
-    etcd = {"etcd": Series(values=(6, 6, 6))}
-    load = Figure(name="a load", unit="ms", section="noisy-neighbor", values=(3, 120, 3), others=etcd)
-    page.write([saved(tmp_path / "a", 1, load)], copies)
-    assert (
-        "| ratio (range) | raftcoord, worst round |\n"
-        "|---|---:|---:|---:|---:|\n"
-        "| a load | 3 ms | 6 ms | 0.50 (0.50–20.00) | 120 ms |\n"
-    ) in text_of(copies)
+    calls = [case.title + what for case in PRODUCTION_CASES for what, _, _ in case.readings]
+    faults = [f"leader {fault}: {role}" for fault in failover.FAULTS for role in failover.ROLES]
+    jobs = [
+        queues.row_name(workload, form, processes)
+        for workload in queues.WORKLOADS.values()
+        for form in workload.forms
+        for processes in workload.processes
+    ]
+    first = saved(
+        tmp_path / "a", 1, *figures("production", calls, "etcd"), *figures("failover", faults, "etcd")
+    )
+    second = saved(tmp_path / "b", 1, *figures(queues.SECTION, jobs, "RabbitMQ"), systems=["RabbitMQ 4"])
+    page.write([first, second], copies)
+    readme = (tmp_path / "README.md").read_text("utf-8")
+    assert "| Lock hand-offs, 16 and 100 clients | 1/s, 1/s | 2/s, 2/s |  |  |  |\n" in readme
+    assert "| Counter increments, 16 processes | 1/s |  |  | 2/s |  |\n" in readme
+    assert "raftcoord 0.1, etcd 3.5, RabbitMQ 4.\n" in readme
 
 
 def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path, copies: list[Path]) -> None:
@@ -204,19 +185,6 @@ def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path
     assert sum(one != two for one, two in zip(*map(page.PART.split, (before, after)), strict=True)) == 0
     changed = zip(*map(page.PART.finditer, (before, after)), strict=True)
     assert [one["name"] for one, two in changed if one[0] != two[0]] == ["growth"]
-
-
-def test_benchmarks_page_plot_is_redrawn_from_zone_figures(
-    tmp_path: Path, copies: list[Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    drawn = []
-    # avoids matplotlib
-    monkeypatch.setattr(plot, "draw", lambda figures, path: drawn.append((figures, path)))
-    figures = zones(times_etcd=4, median_ms=7)
-    page.write([saved(tmp_path / "a", 1, *figures)], copies)
-    text = text_of(copies)
-    assert "Python 3.11, raftcoord 0.1, etcd 3.5.\n" in text
-    assert drawn == [(figures, tmp_path / page.PLOT)]
 
 
 @pytest.mark.parametrize(
