@@ -345,7 +345,7 @@ def puts_count_as_use() -> Iterator[None]:
 @variant
 def time_limit_never_fires() -> Iterator[None]:
     """A claim lasts as long as its session, although the queue has a time limit."""
-    with patched(Queue, set_claim_deadline=lambda *_: None):
+    with patched(Queue, add_time_limits=lambda *_: None, set_claim_deadline=lambda *_: None):
         yield
 
 
@@ -478,15 +478,16 @@ def group_slot_leaks() -> Iterator[None]:
 @variant
 def group_slot_doubled() -> Iterator[None]:
     """A finished item passes its slot on to two parked items."""
-    unpark = Queues._unpark
+    admit = Queues._admit
 
-    def broken(self: Any, queue: Any, group: bytes) -> None:
-        unpark(self, queue, group)
-        if queue.parking.counts[group][1]:
-            queue.parking.count(group, 1)
-            unpark(self, queue, group)
+    def broken(self: Any, queue: Any, unparked: Any) -> None:
+        admit(self, queue, unparked)
+        for group in map(items.group_of, unparked):
+            if queue.parking.counts[group][1]:
+                queue.parking.count(group, 1)
+                admit(self, queue, [queue.unpark(group)])
 
-    with patched(Queues, _unpark=broken):
+    with patched(Queues, _admit=broken):
         yield
 
 
