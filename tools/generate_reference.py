@@ -57,6 +57,7 @@ PART = re.compile(
 )
 GROUPS = (raftcoord.NotApplied, raftcoord.Indeterminate, raftcoord.Rejected)
 MIB = 1024 * 1024
+LINKED_WORDS_MIN = 14  # shorter descriptions of shared options are repeated, which saves the reader a jump
 # Handler parameters that are not among a request's arguments.
 CONTROL_CONTEXT = ("connection", "request_id")
 ADMIN_CONTEXT = ("requester",)
@@ -147,15 +148,31 @@ def _range(name: str, notes: list[msgspec.Meta]) -> str:
 def commands() -> str:
     """Return the `--help` output of every command except `serve`, whose options `settings` covers.
 
-    The common options are described once. A command only names those that it takes, except `--help`.
+    The common options are described once. So are the options and exit codes that several commands share: a
+    later command links to the first.
     """
-    common = common_options()
-    rows = [f"| `{name}` | {meaning.replace('--address', '`--address`')} |" for name, meaning in common]
-    parts = ["## Common options", "\n".join(["| Option | Description |", "|---|---|", *rows])]
-    for context in command_contexts(root_context()):
-        title = context.command.get_usage(context).removeprefix("Usage: ").partition(" [")[0]
-        parts += [f"## {title}", f"```text\n{_help(context, common)}\n```"]
+    contexts = list(command_contexts(root_context()))
+    address, config = common = common_options()
+    offline = [each for each in contexts if address not in _options(each)]
+    operator = [each for each in contexts if config in _options(each)]
+    scopes = [f"All except {_names(offline)}", _names(operator)]
+    rows = [
+        f"| `{name}` | {meaning.replace('--address', '`--address`')} | {scope} |"
+        for (name, meaning), scope in zip(common, scopes, strict=True)
+    ]
+    parts = ["## Common options", "\n".join(["| Option | Description | Commands |", "|---|---|---|", *rows])]
+    described: dict[object, str] = {}
+    for context in contexts:
+        parts += [f"## {_title(context)}", *_help(context, common, described)]
     return "\n\n".join(parts)
+
+
+def _title(context: click.Context) -> str:
+    return context.command.get_usage(context).removeprefix("Usage: ").partition(" [")[0]
+
+
+def _names(contexts: list[click.Context]) -> str:
+    return ", ".join(f"`{_title(context).removeprefix('raftcoord ')}`" for context in contexts)
 
 
 def root_context() -> click.Context:
@@ -184,19 +201,40 @@ def _options(context: click.Context) -> list[tuple[str, str]]:
     return [record for option in options if (record := option.get_help_record(context))]
 
 
-def _help(context: click.Context, common: list[tuple[str, str]]) -> str:
-    """Return a command's `--help` output, with only the names of its `common` options."""
-    command, formatter, options = context.command, context.make_formatter(), _options(context)
-    command.format_usage(context, formatter)
+def _help(context: click.Context, common: list[tuple[str, str]], described: dict[object, str]) -> list[str]:
+    """Return a command's `--help` output, and links to what earlier commands have `described`.
+
+    `described` maps options and lists of exit codes to their first command, and is updated.
+    """
+    command, formatter, title = context.command, context.make_formatter(), _title(context)
+    options = [record for record in _options(context) if record not in common]
+    shared: dict[str, list[tuple[str, str]]] = {}
+    for record in options:
+        shared.setdefault(described.setdefault(record, title), []).append(record)
+    links = {
+        first: [f"`{re.sub(r' [A-Z].*', '', name)}`" for name, _ in records]
+        for first, records in shared.items()
+        if first != title and sum(len(meaning.split()) for _, meaning in records) >= LINKED_WORDS_MIN
+    }
+    if command.collect_usage_pieces(context) != ["[OPTIONS]"]:  # otherwise the heading says it all
+        command.format_usage(context, formatter)
     command.format_help_text(context, formatter)
-    if own := [record for record in options if record not in common]:
+    if own := [record for record in options if described[record] not in links]:
         with formatter.section("Options"):
             formatter.write_dl(own)
-    if names := [record[0].split()[0] for record in common if record in options]:
-        formatter.write_paragraph()
-        formatter.write_text(f"Common options: {', '.join(names)}")
     command.format_epilog(context, formatter)
-    return formatter.getvalue().rstrip("\n")
+    text, heading, codes = formatter.getvalue().rstrip("\n").partition("\n\n  Exit codes:\n")
+    if codes and described.setdefault(codes, title) != title:
+        links.setdefault(described[codes], []).append("the exit codes")
+    else:
+        text += heading + codes
+    # An example without options, and with at most one argument, only repeats the usage line.
+    text = re.sub(rf"\n\n  Example:\n    {title}(?: \w\S*)?\Z", "", text)
+    text = re.sub(rf"(?<=\n  Examples:\n)    {title}(?: \w\S*)?\n", "", text)
+    return [
+        f"```text\n{text}\n```",
+        *(f"As for [`{first}`](#{first.replace(' ', '-')}): {', '.join(links[first])}." for first in links),
+    ]
 
 
 def operations() -> str:

@@ -57,6 +57,18 @@ def test_log_events_page_has_a_row_for_every_dask_event() -> None:
     assert re.findall(r"^\| `(dask_\w+)`(?: \| [^|]+){3} \|$", page, re.MULTILINE) == sorted(logged)
 
 
+def test_log_events_page_lists_exactly_the_events_that_are_logged() -> None:
+    code = "".join(path.read_text("utf-8") for path in PACKAGE.rglob("*.py"))
+    call = r"(?:(?:logger|\))\.(?:info|warning|error|exception|critical)\(|logger\.log\([^,]+,|warn_once\()"
+    logged = set(re.findall(rf'{call}\s*f?"([a-z_]+)[ "]', code))
+    assert len(logged) > 150
+    page = (generate_reference.DOCS / "reference/log-events.md").read_text("utf-8")
+    first_cells = "".join(re.findall(r"^\| (`[^|]+)", page, re.MULTILINE))
+    listed = set(re.findall(r"`(\w+)`", first_cells + page.partition("## Diagnostic events")[2]))
+    assert logged - listed == set()
+    assert [event for event in listed - logged if not re.search(rf'"{event}[ "]', code)] == []
+
+
 def test_settings_reference_lists_every_setting_with_default() -> None:
     for table, settings in (("", ServerConfig), ("limits", Limits)):
         names = re.findall(r"^\| `(\w+)` \|", generate_reference.settings(table), re.MULTILINE)
@@ -74,23 +86,26 @@ def test_cli_reference_lists_commands_with_options() -> None:
     assert "--dead-letters QUEUE" in text
 
 
-def test_cli_reference_omits_only_the_descriptions_of_common_options() -> None:
-    _, *sections = generate_reference.commands().split("\n## ")
+def test_cli_reference_shows_or_links_every_option_and_exit_code() -> None:
+    table, *sections = generate_reference.commands().split("\n## ")
     contexts = list(generate_reference.command_contexts(generate_reference.root_context()))
     assert len(contexts) > 70
-    common = {
-        name.split()[0]: "".join(f"{name}{meaning}".split())
-        for name, meaning in generate_reference.common_options()
-    }
-    for section, context in zip(sections, contexts, strict=True):
-        expected = "".join(context.get_help().split()).replace("-h,--helpShowthismessageandexit.", "")
-        taken = [name for name, description in common.items() if description in expected]
-        for name in taken:
-            expected = expected.replace(common[name], "")
-        shown = section.split("```")[1].removeprefix("text")
-        assert re.findall(r"Common options: (.*)", shown) == ([", ".join(taken)] if taken else [])
-        shown = "".join(re.sub(r"Common options: .*", "", shown).split())
-        assert shown.replace("Options:", "") == expected.replace("Options:", "")
+    by_title = {section.partition("\n")[0]: section for section in sections}
+    common = generate_reference.common_options()
+    without_address, with_config = (row.rpartition(" | ")[2] for row in table.splitlines()[-2:])
+    for (title, section), context in zip(by_title.items(), contexts, strict=True):
+        shown = "".join(section.split())
+        links = re.findall(r"^As for \[`(.+?)`\S+: (.*)", section, re.MULTILINE)
+        assert "".join(context.command.help.replace("\b", "").split()) in shown
+        records = list(filter(None, (each.get_help_record(context) for each in context.command.params)))
+        for name, meaning in (record for record in records if record not in common):
+            homes = [section, *(by_title[to] for to, names in links if f"`{name.split()[0]}" in names)]
+            assert any("".join(f"{name}{meaning}".split()) in "".join(home.split()) for home in homes), name
+        if codes := "".join(context.get_help().partition("Exit codes:")[2].split()):
+            homes = [section, *(by_title[to] for to, names in links if "the exit codes" in names)]
+            assert any(codes in "".join(home.split()) for home in homes)
+        name = f"`{title.removeprefix('raftcoord ')}`"
+        assert [name not in without_address, name in with_config] == [each in records for each in common]
 
 
 def cited_in_internals(pattern: str) -> set[Any]:
@@ -197,7 +212,10 @@ def test_api_reference_covers_public_classes_and_methods() -> None:
     text = classes("raftcoord")
     assert "\n### Queue.put_many\n" in text
     assert "\n### Lock.acquire\n" in text, "inherited methods are included"
-    assert "- `await acquire(" in asyncio_classes()
+    assert "[`Semaphore.hold`](#lockhold)" in text, "a member that equals `Lock`'s is a link"
+    assert "\n### Lock.hold\n" in text
+    assert "| `acquire`, `release`, `holders` | `locked`, `hold`, `guard` |" in asyncio_classes()
+    assert "- `Queue.work(handler: Callable[[Claim[T]], Awaitable[object]]" in asyncio_classes()
     assert "ForwardRef" not in text
     assert " at 0x" not in text
     for name in raftcoord.__all__:
@@ -219,6 +237,23 @@ def test_api_reference_converts_docstring_to_markdown() -> None:
     assert markdown(docstring) == (
         "Do \\*this\\* with `a * b`.\n\n- `size`: how large,\n  in bytes.\n\n"
         "Raises:\n\n- `ValueError`: it is \\<0."
+    )
+
+
+def test_api_reference_omits_only_entries_with_the_common_wording() -> None:
+    docstring = """Wait.
+
+        Args:
+            client: the client to use; defaults to the current client.
+            timeout: how long to wait for the grant.
+
+        Raises:
+            CallTimeout: the queue stayed full.
+            TopicDeleted: the topic was deleted.
+        """
+    assert markdown(docstring) == (
+        "Wait.\n\n- `timeout`: how long to wait for the grant.\n\nRaises:\n\n"
+        "- `CallTimeout`: the queue stayed full.\n- [`TopicDeleted`](errors.md#topicdeleted)"
     )
 
 

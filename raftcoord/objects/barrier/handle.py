@@ -26,7 +26,7 @@ from raftcoord.protocol.values import Name
 class BarrierBroken(Rejected, BrokenBarrierError):
     """The barrier was broken before all parties arrived, or was reset while the call was waiting.
 
-    Cause: A party timed out, was canceled or lost its session, or a client called `abort` or `reset`.
+    Cause: A party timed out, was cancelled or lost its session, or a client called `abort` or `reset`.
 
     Cure: Find out which party is missing. Have one client call `reset`, and only then have all parties wait
     again: a further `reset` fails the parties that are already waiting.
@@ -58,7 +58,7 @@ class Barrier(Handle):
     Only live parties pass: when the last party arrives, the cluster first has the other parties' clients
     confirm that they are still waiting.
 
-    As with `threading.Barrier`, a party that times out, is canceled or loses its session breaks the barrier
+    As with `threading.Barrier`, a party that times out, is cancelled or loses its session breaks the barrier
     for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
     find out when it reconnects or its session expires. If its call never reached the cluster and its session
     expires, they are never told, so always pass a timeout to `wait`.

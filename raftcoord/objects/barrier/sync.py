@@ -23,7 +23,7 @@ class Barrier(SyncHandle):
     Only live parties pass: when the last party arrives, the cluster first has the other parties' clients
     confirm that they are still waiting.
 
-    As with `threading.Barrier`, a party that times out, is canceled or loses its session breaks the barrier
+    As with `threading.Barrier`, a party that times out, is cancelled or loses its session breaks the barrier
     for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
     find out when it reconnects or its session expires. If its call never reached the cluster and its session
     expires, they are never told, so always pass a timeout to `wait`.
