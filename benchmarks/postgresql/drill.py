@@ -39,7 +39,7 @@ SECTION: Final = "postgresql-faults"
 DETECTION_S: Final = 10
 FREEZE_S: Final = 20
 _SETTLE_S: Final = 1.0  # for the second process's requests to arrive
-_STAGGER_S: Final = 6.0  # so that one fault's servers do not start during another fault
+_STAGGER_S: Final = 10.0  # so that one fault's servers do not start during another fault
 _FINISH_TIMEOUT_S: Final = 30.0
 FAULTS: Final = {
     "leader-crash": "the leader or primary crashes",
