@@ -31,8 +31,12 @@ class Order:
 async def _write(turn: Turn, locks: int = 0, is_grouped: bool = False, other_holders: int = 0) -> None:
     """Write in batches of concurrent calls, where the cost of the round trip does not hide the client's."""
     variable: aio.Variable[bytes] = aio.Variable(turn.name)
+
+    async def hold(lock: aio.Lock) -> None:  # a lock belongs to the task that calls `acquire`
+        await lock.acquire()
+
     others = [aio.Lock(f"{turn.name}/other-{number}") for number in range(other_holders)]
-    await asyncio.gather(*(lock.acquire() for lock in others))  # each in its own task
+    await asyncio.gather(*map(hold, others))
     async with contextlib.AsyncExitStack() as stack:
         for number in range(locks):
             await stack.enter_async_context(aio.Lock(f"{turn.name}/{number}"))
@@ -137,6 +141,7 @@ FAMILIES: Final = (
             "plain": _write,
             "under a lock": partial(_write, locks=1),
             "under two locks": partial(_write, locks=2),
+            "under 100 locks": partial(_write, locks=100),
             "beside 100 holders": partial(_write, other_holders=100),
             "under a lock, beside 100 holders": partial(_write, locks=1, other_holders=100),
             "in a grouped job": partial(_write, is_grouped=True),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -191,7 +191,7 @@ async def _per_group(
     for _ in range(turn.count):
         await (await queue.claim()).nack()
     if waiting:
-        await RETRIED.fill(turn.name, turn.scaled(waiting))
+        await replace(RETRIED, put=PRODUCTION.put).fill(turn.name, turn.scaled(waiting))
     await asyncio.gather(*(queue.put(VALUE, group=group) for group in range(turn.count)))
     with turn.timed():
         for group in range(turn.count):
