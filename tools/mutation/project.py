@@ -130,6 +130,7 @@ RAFTCOORD: Final = Project(
         "raftcoord/objects": (
             *_CLIENT,
             *_integration("pipelines", "transactions", "variable_schema_changes", "topic_blocking_sub"),
+            *_integration("variable_lifetimes", "fenced_claims", "queue_work_django"),
         ),
         "raftcoord/peers": _REPLICA,
         "raftcoord/protocol": _integration("invalid_values"),
