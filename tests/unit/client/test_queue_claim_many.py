@@ -112,7 +112,7 @@ async def test_ack_with_next_raises_lock_lost_even_if_queue_is_empty(peer: Peer,
 @connected()
 async def test_queue_group_timeout_error_states_wait_duration(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [Code.CANCELLED, None])})
-    with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty for 0\.05 s"):
+    with pytest.raises(CallTimeout, match=r"QueueGroup of queue 'a' and 2 more stayed empty for 0\.05 s"):
         await aio.QueueGroup(["a", "b", "c"], client).claim_many(2, timeout=0.05)
 
 

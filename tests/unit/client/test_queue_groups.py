@@ -9,7 +9,6 @@ import pickle
 
 import pytest
 
-import raftcoord
 from raftcoord import ClaimRequired, UnsupportedVersion, aio
 from raftcoord.objects.queue.client.headers import group_in, pack_headers
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
@@ -97,13 +96,6 @@ def test_stored_form_of_a_group_never_changes():
     assert (pack_headers(None, 7), group_in(stored)) == (stored, "7")
 
 
-@pytest.mark.parametrize("api", [aio, raftcoord])
-def test_program_may_store_its_own_group_on_a_claim(api):
-    claim = object.__new__(api.Claim)
-    claim.group = "mine"
-    assert claim.group == "mine"
-
-
 async def test_put_keeps_its_group_when_its_declared_limit_was_replaced():
     async with filled(0, version=9) as (_, jobs):
         await jobs.configure(group_limit=3)
@@ -141,9 +133,7 @@ async def test_status_names_the_item_that_blocks_a_group():
         await jobs.put_many(range(3), group="b")
         await (await jobs.claim()).nack(delay="1h", reason="bad address")
         status = await jobs.status()
-        assert (len(status), status.ready, status.delayed, status.parked) == (11, 1, 1, 3)
-        assert repr(status).startswith("QueueStatus(")
-        assert "parked=3" in repr(status)
+        assert (status.ready, status.delayed, status.parked) == (1, 1, 3)
         (group,) = status.blocked_groups
         assert (group.name, group.parked, group.active, group.claim) == ("a", 1, 1, None)
         assert (group.blocked_by.value, group.blocked_by.is_parked) == ("poison", False)

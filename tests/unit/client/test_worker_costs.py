@@ -49,6 +49,22 @@ def test_later_call_overtakes_none_of_several_acknowledgements(client, peer, fra
     assert [type(one) is queues.Ack for one in peer.asked()][-3:] == [True, True, False]
 
 
+def grant_three(request):
+    return ok(request, [[0, 10 * request.sequence + n, b"\x01", 1, None] for n in range(3)])
+
+
+@threaded(answers=scripted({queues.ClaimMany: grant_three}))
+def test_blocking_worker_sends_its_nacks_with_the_next_claim(client, peer, frames_per_write):
+    claims = raftcoord.Queue("jobs", client=client).claims(prefetch=3)
+    for text in "abc":
+        with pytest.raises(ValueError, match=text), next(claims):
+            raise ValueError(text)
+    assert not peer.asked(queues.Nack)
+    with next(claims):
+        assert max(frames_per_write) >= 4
+        assert [nack.reason.message for nack in peer.asked(queues.Nack)] == [b"a", b"b", b"c"]
+
+
 @pytest.mark.parametrize("options", [{"ack_with_next": True}, {"prefetch": 1}])
 @connected(answers=CLAIMS)
 async def test_single_acknowledgement_needs_no_task(client: aio.Client, frames_per_write, options):
