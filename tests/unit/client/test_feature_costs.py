@@ -10,6 +10,7 @@ import pytest
 from raftcoord import aio
 from raftcoord.client import fencing, typed_values
 from raftcoord.objects.queue import operations as ops
+from raftcoord.objects.queue.client import listed
 from raftcoord.objects.queue.client.declarations import put_operation
 from raftcoord.protocol.values import pack_value, unpack_value
 from tests.support.queue_driver import JOBS, Jobs
@@ -66,6 +67,17 @@ def test_group_step_makes_no_call_for_an_item_without_a_group():
     with python_calls() as calls:
         assert jobs.send(ops.ClearGroup(JOBS, ops.GroupStep(b"a")))["count"] == 1
     assert len(calls) < 7 * COUNT  # the generators that walk the queue
+
+
+async def test_listing_a_group_decodes_only_its_items(tmp_path):
+    async with connected(tmp_path):
+        queue = aio.Queue("jobs")
+        await queue.put_many(range(COUNT), headers={"trace": "7"})
+        await queue.put_many(range(COUNT), group="other")
+        await queue.put("wanted", group="a")
+        with python_calls() as calls:
+            assert [item.value async for item in queue.items(group="a")] == ["wanted"]
+    assert calls.count(listed.QueueItem.__init__.__code__) == 1
 
 
 async def test_child_task_does_not_check_distinct_locks_for_a_later_grant(tmp_path):
