@@ -13,6 +13,7 @@ import importlib
 import inspect
 import re
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from typing import Any, ForwardRef
 
 import raftcoord
@@ -184,6 +185,8 @@ def _members(kind: type) -> Iterator[tuple[str, Any]]:
 
 
 def _function_of(member: Any) -> Any:
+    if isinstance(member, cached_property):
+        return member.func
     return member.fget if isinstance(member, property) else getattr(member, "__func__", member)
 
 
@@ -199,7 +202,7 @@ def _form(name: str, member: Any) -> str:
     """Return a member's usage, such as `await get(timeout: Timeout = None) -> T`."""
     function = _function_of(member)
     result = inspect.signature(function).return_annotation
-    if isinstance(member, property):
+    if isinstance(member, property | cached_property):
         return f"{name}: {_annotation(result)}"
     called = f"{name}{_parameters(function)}"
     if _is_awaited(member):

@@ -216,6 +216,7 @@ def test_api_reference_covers_public_classes_and_methods() -> None:
     assert "\n### Lock.hold\n" in text
     assert "| `acquire`, `release`, `holders` | `locked`, `hold`, `guard` |" in asyncio_classes()
     assert "- `Queue.work(handler: Callable[[Claim[T]], Awaitable[object]]" in asyncio_classes()
+    assert "\n### Lock.id\n" in classes("raftcoord.dask"), "cached properties are included"
     assert "ForwardRef" not in text
     assert " at 0x" not in text
     for name in raftcoord.__all__:
