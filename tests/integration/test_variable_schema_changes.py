@@ -228,8 +228,24 @@ class Row(msgspec.Struct, array_like=True, tag=True):
     old: Old
 
 
+class UntaggedRow(msgspec.Struct, array_like=True):
+    rate: int
+
+
+@dataclass
+class Labeled:
+    labels: set[int]
+
+
 class Model(pydantic.BaseModel):
     by_user: dict[uuid.UUID, Old] = {}
+
+
+class Linked(pydantic.BaseModel):
+    """With a URL, it is stored in its JSON form, which has string keys."""
+
+    by_id: dict[int, Old]
+    url: pydantic.HttpUrl | None = None
 
 
 class Open(pydantic.BaseModel, extra="allow"):
@@ -270,6 +286,7 @@ class Team:
 
 NEWER = {"rate": 1, "note": "x"}
 USER = str(uuid.UUID(int=1))
+URL = "https://example.com/"
 
 
 def rewritten(client, kind, stored, change):
@@ -324,6 +341,10 @@ A, B = noted(1, "a"), noted(2, "b")
         (Pruned, {"by_user": {"anna": 0, "ben": 1}}, Pruned({"ben": 2}), {"by_user": {"ben": 2}}),
         (Tagged | Other, {"type": "Tagged", "rateMax": 1, "note": "x"}, Other(), {"type": "Other"}),
         (Row, ["Row", A, "x"], Row(Old(2)), ["Row", noted(2, "a"), "x"]),
+        (UntaggedRow, [1, "x"], UntaggedRow(2), [2, "x"]),
+        (list[Old] | str, [A], "text", "text"),
+        (Labeled, {"labels": [1], "note": "x"}, Labeled({2}), {"labels": {2}, "note": "x"}),
+        (Model, {"by_user": {USER: A}}, Model(by_user={USER: Old(2)}), {"by_user": {USER: noted(2, "a")}}),
         (Pair, (A, B), Pair(Old(3), Old(4)), (noted(3, "a"), noted(4, "b"))),
         (Renamed, {"speed": 1, "note": "a"}, Renamed(rate=2), noted(2, "a")),
         (list[Old], [A, B], [Old(2), Old(3), Old(1)], [B, {"rate": 3}, A]),
@@ -339,6 +360,14 @@ A, B = noted(1, "a"), noted(2, "b")
 )
 def test_unknown_fields_stay_with_their_record(client, kind, stored, new, expected):
     assert rewritten(client, kind, stored, lambda _: new) == expected
+
+
+@pytest.mark.parametrize("old_url", [None, URL])
+@pytest.mark.parametrize("new_url", [None, URL])
+def test_unknown_fields_stay_with_their_key_in_a_models_json_form(client, old_url, new_url):
+    stored = {"by_id": {"1" if old_url else 1: A}, "url": old_url}
+    changed = rewritten(client, Linked, stored, lambda _: Linked(by_id={1: Old(2)}, url=new_url))
+    assert changed == {"by_id": {"1" if new_url else 1: noted(2, "a")}, "url": new_url}
 
 
 def test_removing_one_of_two_elements_that_differ_only_in_unknown_fields_is_refused(client):
