@@ -89,7 +89,7 @@ def _on_group(route: str) -> Callable[[Turn], None]:
 FAMILIES: Final = (
     Family(
         "dequeued item",
-        40_000,
+        20_000,
         {
             "get(batch=100)": _get_batches,
             "queue get --all, to a file": partial(_get_all, is_piped=False),

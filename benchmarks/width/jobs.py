@@ -267,7 +267,7 @@ FAMILIES: Final = (
     Family("requeued item", 1500, {"all": _requeue, "one group": partial(_requeue, group=0)}),
     Family(
         "call on a small group",
-        20,
+        10,
         {"cancel(key=)": partial(_per_group, call=lambda queue, group: queue.cancel(key=group))}
         | {
             name + size: partial(_per_group, call=call, **others)
