@@ -342,7 +342,7 @@ A, B = noted(1, "a"), noted(2, "b")
         (Tagged | Other, {"type": "Tagged", "rateMax": 1, "note": "x"}, Other(), {"type": "Other"}),
         (Row, ["Row", A, "x"], Row(Old(2)), ["Row", noted(2, "a"), "x"]),
         (UntaggedRow, [1, "x"], UntaggedRow(2), [2, "x"]),
-        (list[Old] | str, [A], "text", "text"),
+        (dict[str, list[Old] | None], {"a": [A]}, {"a": None}, {"a": None}),
         (Labeled, {"labels": [1], "note": "x"}, Labeled({2}), {"labels": {2}, "note": "x"}),
         (Model, {"by_user": {USER: A}}, Model(by_user={USER: Old(2)}), {"by_user": {USER: noted(2, "a")}}),
         (Pair, (A, B), Pair(Old(3), Old(4)), (noted(3, "a"), noted(4, "b"))),

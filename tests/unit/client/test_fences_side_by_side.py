@@ -97,8 +97,8 @@ async def test_next_claim_ends_the_fence_of_a_claim_that_was_lost_during_a_write
         lost = await queue.claim()
         lose_session_during_next_write(client)
         assert (lost.value, await add()) == (0, LockLost)
-        async with queue.claim():
-            assert await add() == 1
+        following = await queue.claim()
+        assert (following.value, await add()) == (1, 1)
 
 
 async def test_refused_acknowledgement_stops_the_jobs_writes_only_on_its_own_cluster(server, tmp_path):

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from raftcoord import QueueClosed
+from raftcoord import QueueClosed, SessionLost
 from raftcoord.objects.queue import operations as ops
-from tests.support.autojump_loop import jumping_loop, let_pass, until
+from tests.support.autojump_loop import let_pass, until
 
 asyncio_only = pytest.mark.parametrize("form", ["asyncio"])
 
@@ -54,15 +54,17 @@ async def test_void_claim_ends_a_wait_that_began_after_the_deletion(rig, monkeyp
 
 
 @asyncio_only
-async def test_lost_session_does_not_count_as_an_empty_queue(rig):
-    task = rig.work(timeout=30)
-    await rig.until_waiting()
-    jumping_loop().stall(11)
-    await let_pass(1)
+async def test_request_that_fails_with_its_session_does_not_show_an_empty_queue(rig, monkeypatch):
+    async def fail_once():
+        if errors:
+            raise errors.pop()
+
+    errors, queue = [SessionLost("test")], rig.queue()
+    before_claims(queue, monkeypatch, fail_once)
     await rig.fill(1)
     rig.gate.set()
-    await task
-    assert rig.started == [0]
+    await rig.work(None, queue, concurrency=2, timeout=1)
+    assert (errors, rig.started) == ([], [0])
 
 
 @asyncio_only
