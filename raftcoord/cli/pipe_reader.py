@@ -19,23 +19,34 @@ from collections.abc import Coroutine, Iterator
 from types import FrameType
 from typing import Any, Final, TypeVar
 
+from raftcoord.cli.output import echo_best_effort
+
 with contextlib.suppress(ImportError):  # unavailable on Windows, where readers are not tracked
     import fcntl
     import termios
 
 _T = TypeVar("_T")
 _LAZY_READER_S: Final = 5.0  # a reader that is idle this long may be waiting for this process to exit
+_WAITING_NOTICE: Final = (
+    "raftcoord: waiting for the output pipe to be read, so that no item is lost. "
+    "If its reader waits for this command to exit, redirect the output to a file"
+)
 _BACKOFF_MIN_S: Final = 0.00005  # polling, on systems that do not report an empty pipe
 _BACKOFF_MAX_S: Final = 0.002
 _POLL_TIMEOUT_S: Final = 0.1  # on systems that do: interval between checks of the other conditions
 
 
 class PipeReader:
-    """The reading end of stdout, as it was when this object was created."""
+    """The reading end of stdout, as it was when this object was created.
 
-    def __init__(self) -> None:
+    Args:
+        is_patient: whether `wait_until_read` also waits for a reader that has never read anything.
+    """
+
+    def __init__(self, *, is_patient: bool = False) -> None:
         self._pipe = _stdout_pipe()
-        self._has_read = False
+        self._is_patient = is_patient
+        self._has_deadline = True
         self._is_lazy = False
         self._is_interrupted = False
         self._closed: asyncio.Future[None] | None = None
@@ -71,7 +82,8 @@ class PipeReader:
         """Block until the reader has drained the pipe.
 
         Some programs read only after this process exits. If the reader has never read anything after
-        `_LAZY_READER_S`, this call gives up, and later calls return immediately.
+        `_LAZY_READER_S`, this call gives up, and later calls return immediately. With `is_patient`, it prints
+        a notice and keeps waiting.
 
         Raises:
             BrokenPipeError: the reader exited without reading everything.
@@ -86,16 +98,18 @@ class PipeReader:
                     raise KeyboardInterrupt
                 if _has_no_reader(self._pipe, wait_ms=0):
                     raise BrokenPipeError
-                if not self._has_read and time.monotonic() > deadline:
-                    self._is_lazy = True
-                    return
+                if self._has_deadline and time.monotonic() > deadline:
+                    self._has_deadline, self._is_lazy = False, not self._is_patient
+                    if self._is_lazy:
+                        return
+                    echo_best_effort(_WAITING_NOTICE, sys.stderr)
                 time.sleep(pause_s)
                 pause_s = min(pause_s * 2, _BACKOFF_MAX_S)
         # macOS discards unread data when the reader exits, so an empty pipe counts only if the reader is
         # alive.
         if sys.platform == "darwin" and _has_no_reader(self._pipe, wait_ms=0):
             raise BrokenPipeError
-        self._has_read = True
+        self._has_deadline = False
 
     async def run_while_open(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Await `coroutine` while the pipe has a reader. Always call this on the same event loop.

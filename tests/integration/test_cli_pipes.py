@@ -104,11 +104,21 @@ def test_cli_queue_get_keeps_unread_items_on_ctrl_c(cluster: LocalCluster, clien
     assert jobs.get(batch=True) == list(range(1, 100))
 
 
+def test_cli_queue_get_all_waits_for_a_reader_that_starts_late(cluster, client):
+    jobs = Queue("starts late", client=client)
+    jobs.put_many(range(300))
+    with start(cluster, "queue", "get", "starts late", "--all") as get:
+        assert "waiting for the output pipe to be read" in get.stderr.readline()
+        assert leave_after(get, 2) == ["0\n", "1\n"]
+        assert (get.stderr.read(), get.wait(60)) == ("", 1)
+    assert jobs.get(batch=True) == list(range(2, 300))
+
+
 def test_cli_queue_get_output_is_complete_for_reader_after_exit(
     cluster: LocalCluster, client: Client
 ) -> None:
     Queue("late", client=client).put_many(range(300))
-    with start(cluster, "queue", "get", "late", "--all") as get:
+    with start(cluster, "queue", "get", "late", "--count", "300") as get:
         assert get.wait(60) == 0
         assert get.stdout is not None
         assert get.stdout.read() == "".join(f"{number}\n" for number in range(300))

@@ -129,7 +129,7 @@ def print_items(client: Client, name: str, count: int, timeout: float | None, *,
 
 def print_all_items(client: Client, name: str, *, raw: bool) -> None:
     """Dequeue and print as many items as the queue holds now. Unread items are requeued."""
-    printer, queue = _Printer(client, raw=raw), AsyncQueue[Any](name, client=client.aio)
+    printer, queue = _Printer(client, raw=raw, is_patient=True), AsyncQueue[Any](name, client=client.aio)
     remaining = client.run(queue.qsize())
     if is_file_output():
         while remaining > 0 and (count := printer.write_loan(client.run(_borrow(queue, 0, ALL)))):
@@ -151,8 +151,8 @@ def print_all_items(client: Client, name: str, *, raw: bool) -> None:
 class _Printer:
     """Prints loaned items to stdout, keeping pace with the reader."""
 
-    def __init__(self, client: Client, *, raw: bool) -> None:
-        self.reader = PipeReader()
+    def __init__(self, client: Client, *, raw: bool, is_patient: bool = False) -> None:
+        self.reader = PipeReader(is_patient=is_patient)
         self._client = client
         self._raw = raw
         self._has_warned = False
