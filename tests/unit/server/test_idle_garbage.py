@@ -17,9 +17,9 @@ async def test_idle_replica_frees_deleted_queue(
 ) -> None:
     monkeypatch.setattr(garbage, "FREED_PER_STEP", 1)
     client, machine, jobs = await RawClient.with_session(server), server._machine, pack_name("jobs")
-    for sequence in range(1, 11):
+    for sequence in range(1, 6):  # all parts are freed before the replica's periodic commands are due
         await client.ask([sequence, sequence - 1, Put(jobs, [VALUE] * 5000)])
-    await client.ask([11, 10, Close(jobs)])
+    await client.ask([6, 5, Close(jobs)])
     pending, commands_applied = machine._context.garbage.part_lists, machine.commands_applied
     assert pending
     await until(lambda: not pending)
