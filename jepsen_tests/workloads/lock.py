@@ -96,18 +96,23 @@ async def _write(worker: Worker, key: str, fence: int) -> int:
 
 
 def _lapsed_grants(calls: Iterable[Call]) -> Iterable[Call]:
-    """Yield a second acquire, with an unknown outcome, for each HTTP acquire whose retry may have been late.
+    """Yield a second acquire, with an unknown outcome, for each acquire that was retried as a new call.
 
     As the manual says, an idempotency key lives only as long as its lease. If the response to a grant is lost
     and the lease expires, the retry is a new acquire, and others may have found the lock held in between.
+    Likewise, Dask's classes retry in a new session, and the lost session may hold the lock until it expires.
     """
     ttl_ns = min(SESSION_TTLS_S) * (1 - CLOCK_DRIFT_MAX) * 1e9
     for call in calls:
-        if not call.is_http or call.f != "acquire":
+        if call.f != "acquire":
             continue
-        # A client that was killed during the call has not recorded whether it retried.
-        if call.ended_at is None or (call.is_retried and call.ended_at - call.called_at > ttl_ns):
-            yield replace(call, type="info", result=None, returned_at=None, error=None)
+        attempt = replace(call, type="info", result=None, returned_at=None, error=None)
+        if call.is_http:
+            # A client that was killed during the call has not recorded whether it retried.
+            if call.ended_at is None or (call.is_retried and call.ended_at - call.called_at > ttl_ns):
+                yield attempt
+        elif call.client.endswith(":dask") and call.session_before not in (call.session, None):
+            yield replace(attempt, session=call.session_before)
 
 
 def _check_file(key: str, calls: Sequence[Call]) -> Iterable[Problem]:

@@ -202,6 +202,18 @@ def test_lock_checker_allows_double_grant_only_for_late_http_retry(client, end_s
     assert history.judged("lock") == verdict
 
 
+@pytest.mark.parametrize(
+    ("client", "session_before", "verdict"),
+    [("2:dask", 3, "VALID"), ("2:dask", 12, "INVALID"), ("2:dask", None, "INVALID"), ("2:aio", 3, "INVALID")],
+)
+def test_lock_checker_lets_only_a_dask_retry_meet_its_lost_session(client, session_before, verdict):
+    """A lock that no call was granted is found held."""
+    history = History()
+    history.call("acquire", False, False, process=2, client=client, kind="fail", error="Refused: it is held")
+    history.events[0]["session"] = session_before
+    assert history.call("acquire", False, 8).call("release", 8, 8).judged("lock") == verdict
+
+
 def test_jepsen_matrix_has_one_http_run_per_supported_workload(monkeypatch):
     planned = []
     monkeypatch.setattr(command_line, "run_matrix", lambda runs, *_: planned.extend(runs))
