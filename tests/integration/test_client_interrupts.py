@@ -168,7 +168,7 @@ print(raftcoord.Variable("beats").get() == beats, calls.get() == n)
 def run(program: str, *arguments: str) -> tuple[str, str]:
     """Run a program to completion, and return its stdout and stderr."""
     command = [sys.executable, "-c", program, *arguments]
-    process = subprocess.run(command, capture_output=True, text=True, check=True)
+    process = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120)
     return process.stdout, process.stderr
 
 
@@ -215,3 +215,22 @@ def test_interpreter_exit_is_silent_and_releases_held_locks(cluster: LocalCluste
     assert run(program, cluster.address) == ("", "")
     with raftcoord.Client(cluster.address, set_as_default=False) as client:
         assert raftcoord.Lock("exit", client).acquire(timeout="60s")
+
+
+MISSED_SIGNAL = """
+import signal, sys, threading, time, raftcoord
+client, jobs = raftcoord.Client(sys.argv[1]), raftcoord.Queue("missed signal")
+signal.signal(signal.SIGTERM, lambda *_: jobs.stop_claims())
+def handle(claim):
+    time.sleep(0.5)  # until the main thread waits for the next item
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+jobs.put("job")
+jobs.work(handle, concurrency=2)
+print(jobs.unfinished())
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pthread_kill")
+def test_blocked_call_runs_the_handler_of_a_signal_that_did_not_wake_it(cluster: LocalCluster) -> None:
+    """A signal that arrives just before the wait has the same effect as one that another thread receives."""
+    assert run(MISSED_SIGNAL, cluster.address) == ("0\n", "")
