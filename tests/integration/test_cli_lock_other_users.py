@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 from raftcoord import Client, Lock
 from raftcoord.cli import guarded_command
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.local.reaper import Process, read_proc_stat
+from raftcoord.local.reaper import Descendants, Process, read_proc_stat, read_start_time
 from tests.integration.guarded_script import CRON, TERMINAL, Script
 from tests.integration.processes import is_alive
 from tests.support.waiting import eventually
@@ -96,6 +97,20 @@ def test_stubborn_job_is_killed_but_services_survive(script: Script, event: str)
     script.end(event)
     assert [name for name, pid in jobs.items() if is_alive(pid)] == services
     assert not any(map(script.signals, services))
+
+
+def test_inherited_service_is_not_taken_for_a_job_that_has_gone(script: Script) -> None:
+    (script.path / "su").write_text("#!/bin/sh\nsetsid ./job a &\nwait $!\nread line\n")
+    (script.path / "su").chmod(0o755)
+    command = ["sh", "-c", "setsid ./job inherited & exec ./su"]
+    with subprocess.Popen(command, cwd=script.path, stdin=subprocess.PIPE) as su:
+        descendants = Descendants(os.getsid(0), "tag")
+        descendants.add(su.pid, read_start_time(su.pid))
+        _, job = script.job("inherited"), script.job("a")
+        assert job in [process.pid for process in descendants.find()]
+        os.kill(job, signal.SIGKILL)
+        assert eventually(lambda: not read_proc_stat(job))
+        assert eventually(lambda: [process.pid for process in descendants.find()] == [su.pid], 5)
 
 
 def test_job_is_found_after_su_has_ended_its_shell(script: Script) -> None:
