@@ -5,6 +5,7 @@ import math
 import threading
 import uuid
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import Annotated, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import msgspec
@@ -368,6 +369,19 @@ def test_unknown_fields_stay_with_their_key_in_a_models_json_form(client, old_ur
     stored = {"by_id": {"1" if old_url else 1: A}, "url": old_url}
     changed = rewritten(client, Linked, stored, lambda _: Linked(by_id={1: Old(2)}, url=new_url))
     assert changed == {"by_id": {"1" if new_url else 1: noted(2, "a")}, "url": new_url}
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "url"),
+    [(int, 1, URL), (bool, "true", None), (datetime, "2024-05-01T12:00:00+00:00", None)],
+)
+def test_unknown_fields_stay_with_a_key_that_a_model_spells_differently(client, kind, key, url):
+    def change(value):
+        return value.model_copy(update={"by_id": dict.fromkeys(value.by_id, Old(2))})
+
+    model = pydantic.create_model("Keyed", __base__=Linked, by_id=(dict[kind, Old], ...))
+    changed = rewritten(client, model, {"by_id": {key: A}, "url": url}, change)
+    assert list(changed["by_id"].values()) == [noted(2, "a")]
 
 
 def test_removing_one_of_two_elements_that_differ_only_in_unknown_fields_is_refused(client):
