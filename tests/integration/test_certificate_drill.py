@@ -48,7 +48,7 @@ def commands(tmp_path_factory):
     subprocess.run(["go", "build", "-buildvcs=false"], cwd=go, check=True)
     build_typescript(node)
     flags = "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"
-    subprocess.run(["npm", "install", *flags, "undici@6.29.2"], cwd=node, check=True)
+    subprocess.run(["npm", "install", *flags, "undici@8.14.1"], cwd=node, check=True)
     package = shutil.copytree(node / "src", node / "node_modules/raftcoord")
     (package / "package.json").write_text(json.dumps({"type": "module", "exports": "./index.js"}))
     (node / "main.mjs").write_text(samples["main.mjs"])
