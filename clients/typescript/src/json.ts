@@ -2,29 +2,20 @@
  * JSON that loses no data silently.
  *
  * Invariants:
- *   1. An integer keeps its digits, in both directions. Where Node cannot do that, the conversion throws.
+ *   1. An integer keeps its digits, in both directions.
  *   2. A value whose contents `JSON.stringify` would drop is refused.
  */
 import { types } from "node:util";
 
-const NEEDS_BIGINT = "Use Node 22 or later, or start Node 20 with --harmony-json-parse-with-source";
 const MAY_BE_UNSAFE = /\d{17}|9\d{15}/; // 2^53 has 16 digits, and starts with a 9
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const INTEGER = /^-?\d+$/;
 
-const { rawJSON } = JSON as { rawJSON?: (text: string) => unknown };
+const { rawJSON } = JSON as JSON & { rawJSON: (text: string) => unknown }; // TypeScript does not declare it
 
-/** Parses JSON. An integer beyond ±2^53 becomes a bigint. Throws a RangeError where Node would round it. */
+/** Parses JSON. An integer beyond ±2^53 becomes a bigint. */
 export function parse(text: string): unknown {
   if (!MAY_BE_UNSAFE.test(text)) return JSON.parse(text); // a reviver is several times slower
-  if (rawJSON) return JSON.parse(text, reviveBigint);
-  const parsed: unknown = JSON.parse(text);
-  for (const [token] of text.matchAll(STRING_OR_NUMBER)) {
-    if (token.length > 15 && INTEGER.test(token) && String(Number(token)) !== token) {
-      throw new RangeError(`the response has an integer above 2^53, which Node would round. ${NEEDS_BIGINT}`);
-    }
-  }
-  return parsed;
+  return JSON.parse(text, reviveBigint);
 }
 
 function reviveBigint(_key: string, value: unknown, { source = "" }: { source?: string } = {}): unknown {
@@ -40,7 +31,6 @@ export function stringify(value: object): string {
 function refuseLossy(this: Record<string, unknown>, key: string, value: unknown): unknown {
   switch (typeof value) {
     case "bigint":
-      if (!rawJSON) throw new TypeError(`cannot send a bigint. ${NEEDS_BIGINT}`);
       return rawJSON(String(value));
     case "number":
       if (!Number.isFinite(value)) throw new TypeError(`cannot send ${value}: JSON would turn it into null`);

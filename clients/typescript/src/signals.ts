@@ -1,5 +1,3 @@
-import { setMaxListeners } from "node:events";
-
 /** How long an aborted call may take to leave its wait queue, or to release its lease. */
 export const GRACE_MS = 900;
 
@@ -10,27 +8,23 @@ export interface Abortable {
 
 /**
  * Calls `listener` once the signal has aborted, and returns a function that unsubscribes.
- * `AbortSignal.any` cannot unsubscribe, so on Node 20 it leaks memory for as long as the signal lives.
+ * `AbortSignal.any` cannot unsubscribe, so a listener left on its result leaks for as long as the signal lives.
  */
 export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
   if (signal?.aborted) listener();
-  else if (signal) {
-    setMaxListeners(0, signal); // any number of calls may share one signal
-    signal.addEventListener("abort", listener, { once: true });
-  }
+  else signal?.addEventListener("abort", listener, { once: true });
   return () => signal?.removeEventListener("abort", listener);
 }
 
 /** Resolves after `ms`, or as soon as the signal aborts. */
 export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  let timer: NodeJS.Timeout | undefined;
-  let unsubscribe: (() => void) | undefined;
-  await new Promise<void>((resolve) => {
-    timer = setTimeout(resolve, Math.min(ms, 2 ** 31 - 1)); // a longer timer would fire immediately
-    unsubscribe = onAbort(signal, resolve);
-  });
+  const { promise, resolve } = Promise.withResolvers<undefined>();
+  const wake = () => resolve(undefined);
+  const timer = setTimeout(wake, Math.min(ms, 2 ** 31 - 1)); // a longer timer would fire immediately
+  const unsubscribe = onAbort(signal, wake);
+  await promise;
   clearTimeout(timer);
-  unsubscribe?.();
+  unsubscribe();
 }
 
 /** Awaits `work`, but returns undefined `graceMs` after the signal aborts. `work` then goes on in the background. */
@@ -39,15 +33,14 @@ export async function untilAborted<T>(
   signal: AbortSignal | undefined,
   graceMs: number,
 ): Promise<T | undefined> {
+  const { promise, resolve, reject } = Promise.withResolvers<T | undefined>();
+  work.then(resolve, reject);
   let timer: NodeJS.Timeout | undefined;
-  let unsubscribe: (() => void) | undefined;
+  const unsubscribe = onAbort(signal, () => (timer = setTimeout(resolve, graceMs, undefined)));
   try {
-    return await new Promise<T | undefined>((resolve, reject) => {
-      work.then(resolve, reject);
-      unsubscribe = onAbort(signal, () => (timer = setTimeout(resolve, graceMs, undefined)));
-    });
+    return await promise;
   } finally {
     clearTimeout(timer);
-    unsubscribe?.();
+    unsubscribe();
   }
 }

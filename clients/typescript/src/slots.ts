@@ -12,16 +12,15 @@ export class Slots {
       this.free--;
       return true;
     }
-    let unsubscribe: (() => void) | undefined;
-    const isTaken = await new Promise<boolean>((resolve) => {
-      const waiter = () => resolve(true);
-      this.#waiters.add(waiter);
-      unsubscribe = onAbort(signal, () => {
-        this.#waiters.delete(waiter);
-        resolve(false);
-      });
+    const { promise, resolve } = Promise.withResolvers<boolean>();
+    const waiter = () => resolve(true);
+    this.#waiters.add(waiter);
+    const unsubscribe = onAbort(signal, () => {
+      this.#waiters.delete(waiter);
+      resolve(false);
     });
-    unsubscribe?.();
+    const isTaken = await promise;
+    unsubscribe();
     return isTaken;
   }
 

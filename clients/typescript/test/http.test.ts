@@ -88,11 +88,12 @@ test("requests use the global dispatcher without fetch, and a large response sta
   assert.equal(dispatch.mock.calls[0]?.arguments[0].body, '{"name":"a"}'); // `fetch` would pass a stream
 });
 
-test("tsc --module commonjs finds the package", (t) => {
+test("TypeScript 5 with --module commonjs finds the package", (t) => {
   const project = temporaryDirectory(t);
   mkdirSync(join(project, "node_modules"));
   symlinkSync(fileURLToPath(new URL("../..", import.meta.url)), join(project, "node_modules/raftcoord"));
-  const options = { module: ts.ModuleKind.CommonJS };
+  // eslint-disable-next-line @typescript-eslint/no-deprecated -- TypeScript 5's default, which ignores `exports`
+  const options = { module: ts.ModuleKind.CommonJS, moduleResolution: ts.ModuleResolutionKind.Node10 };
   const { resolvedModule } = ts.resolveModuleName("raftcoord", join(project, "app.ts"), options, ts.sys);
   assert.match(resolvedModule?.resolvedFileName ?? "", /build\/src\/index\.d\.ts$/);
 });

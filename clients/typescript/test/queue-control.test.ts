@@ -14,12 +14,6 @@ function setUp(options: ClientOptions = {}, ttlMs = 600_000) {
   return { client, reported, queue: client.queue("jobs", { ttlMs }) };
 }
 
-async function all<T>(items: AsyncGenerator<T>): Promise<T[]> {
-  const found = [];
-  for await (const item of items) found.push(item);
-  return found;
-}
-
 test("status and claimed jobs", async () => {
   const { queue } = setUp();
   const counts = { ready: 0, delayed: 0, claimed: 0, idleConsumers: 0 };
@@ -57,7 +51,7 @@ test("a group is delivered in order, up to its limit", async () => {
   assert.deepEqual([first.value, first.group, await queue.tryClaim()], [1, group, undefined]);
   assert.deepEqual([(await queue.status()).parked, await queue.size()], [2, 2]);
   assert.deepEqual(await queue.groups(), [{ name: group, parked: 2, active: 1 }]);
-  const [listed] = await all(queue.items());
+  const [listed] = await Array.fromAsync(queue.items());
   assert.deepEqual([listed?.group, listed?.isParked], [group, true]);
 
   await queue.setGroupLimit(2);
@@ -96,7 +90,7 @@ test("a blocked group names its job", async () => {
 test("listings follow their pages", async () => {
   const { queue } = setUp();
   for (let count = 0; count < 3; count++) await queue.put("x".repeat(600_000)); // a page ends after two
-  assert.equal((await all(queue.items())).length, 3);
+  assert.equal((await Array.fromAsync(queue.items())).length, 3);
   const jobs = [await queue.claim(), await queue.claim(), await queue.claim()];
   const claimed = await queue.claimed();
   for (const job of jobs) await job.ack();
@@ -117,9 +111,9 @@ test("control calls keep their results when responses are lost", async () => {
   const trueOnce = async (call: () => Promise<boolean>) =>
     assert.deepEqual([await call(), await call()], [true, false]);
   for (const key of ["a", "b"]) await queue.put(key, { deduplicationKey: key });
-  const { id } = (await all(queue.items()))[0] ?? assert.fail();
+  const { id } = (await Array.fromAsync(queue.items()))[0] ?? assert.fail();
   await trueOnce(() => queue.reschedule({ id }, HOUR_MS));
-  const delayed = await all(queue.items({ delayed: true }));
+  const delayed = await Array.fromAsync(queue.items({ delayed: true }));
   assert.deepEqual(
     delayed.map(({ value, dueInMs = 0 }) => [value, dueInMs > 0]),
     [["a", true]],
@@ -131,7 +125,7 @@ test("control calls keep their results when responses are lost", async () => {
   const job = await queue.claim();
   await trueOnce(() => queue.takeBack(job.fencingToken));
   await assert.rejects(job.ack(), { code: "lease_lost", applied: "no" });
-  const [listed] = await all(queue.items());
+  const [listed] = await Array.fromAsync(queue.items());
   assert.deepEqual([listed?.lastFailure?.cause, listed?.lastFailure?.errorType], ["taken_back", ""]);
   assert.equal(await queue.cancel(listed ?? assert.fail()), true);
 });
@@ -202,7 +196,7 @@ test("a worker snoozes and rejects, and the group is requeued", async () => {
     return job.reject("gone");
   };
   await queue.work(handle, { signal: stop.signal });
-  const failure = (await all(dead.items({ group: "anna" })))[0]?.lastFailure;
+  const failure = (await Array.fromAsync(dead.items({ group: "anna" })))[0]?.lastFailure;
   assert.deepEqual(
     [deliveries, failure?.cause, failure?.message, reported],
     [[1, 1, 1], "rejected", "gone", []],
@@ -259,9 +253,9 @@ test("a missing group never means all jobs", async () => {
     await assert.rejects(queue.clearGroup(none), { code: "bad_request" });
     await assert.rejects(queue.requeueGroup(none), { code: "bad_request" });
     await assert.rejects(queue.skip(none, { drop: true }), { code: "bad_request" });
-    await assert.rejects(async () => all(queue.items({ group: none })), /group/);
+    await assert.rejects(async () => Array.fromAsync(queue.items({ group: none })), /group/);
   }
   await assert.rejects(queue.skip("anna", { blockerId: undefined, drop: true }), TypeError);
-  assert.equal((await all(queue.items({ group: "anna" }))).length, 2);
+  assert.equal((await Array.fromAsync(queue.items({ group: "anna" }))).length, 2);
   assert.deepEqual([await queue.clearGroup("anna"), await queue.size()], [2, 1]);
 });

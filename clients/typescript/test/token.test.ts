@@ -76,7 +76,7 @@ test("a token that is passed as the path is not printed", () => {
 
 test("a private key that is passed as the path is not printed", () => {
   const { privateKey } = generateKeyPairSync("ec", { namedCurve: "P-256" });
-  const pem = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
+  const pem = privateKey.export({ type: "pkcs8", format: "pem" });
   const der = privateKey.export({ type: "pkcs8", format: "der" });
   const withSlashes = ["/", "//", "/Ab/", "Ab/", "./\n", "./"].map(
     (start) => `${start}q7XkP2mZt9Rw+LbV4nHs8YcJ1uGd6AeF0oTi3KxM5w=`,

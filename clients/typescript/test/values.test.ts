@@ -1,13 +1,10 @@
-/** Values keep their data through a real gateway, or are refused. Node 20 and 22 differ for large integers. */
+/** Values keep their data through a real gateway, or are refused. */
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 import { Client } from "../src/index.js";
-import { GRACE_MS } from "../src/signals.js";
-import { stretch } from "./scripted-server.js";
 
-const HAS_BIGINT = "rawJSON" in JSON;
 const ID = 1234567890123456789n;
 
 /** `other` stands for a client in another language: it sends the text "ID" as a 64-bit integer. */
@@ -73,11 +70,10 @@ test("floats, digits in strings and the large numbers that Node wrote can be rea
   const variable = newClients().client.variable<unknown[]>("a");
   const exact = [1e300, 0.12345678901234568, Number.MAX_SAFE_INTEGER, `\\"[${ID},`];
   await variable.set([1799140031123000000, ...exact]);
-  assert.deepEqual(await variable.get(), [HAS_BIGINT ? 1799140031123000000n : 1799140031123000000, ...exact]);
+  assert.deepEqual(await variable.get(), [1799140031123000000n, ...exact]);
 });
 
-test("an integer above 2^53 is never rounded", async (t) => {
-  stretch(t, GRACE_MS);
+test("an integer above 2^53 is never rounded", async () => {
   const { client, other } = newClients();
   await other.transaction({
     set: [{ name: "a", value: { id: "ID" } }],
@@ -85,20 +81,8 @@ test("an integer above 2^53 is never rounded", async (t) => {
   });
   const [variable, counter, jobs] = [client.variable("a"), client.variable("count"), client.queue("jobs")];
   await counter.add(Number.MAX_SAFE_INTEGER);
-  if (HAS_BIGINT) {
-    assert.deepEqual(await variable.get(), { id: ID });
-    const job = await jobs.claim();
-    await job.ack({ set: [{ name: "a", value: [job.value, -ID] }] });
-    assert.deepEqual([await variable.get(), await counter.add(2n)], [[ID, -ID], 2n ** 53n + 1n]);
-    return;
-  }
-  const inexact = { code: "inexact", message: /Node 22/ };
-  await assert.rejects(variable.get(), { ...inexact, applied: "no", cause: new RegExp(`${ID}`) });
-  await assert.rejects(counter.add(2), { ...inexact, applied: "unknown", cause: /9007199254740993/ });
-  await assert.rejects(variable.set(ID), { name: "TypeError", message: /Node 22/ });
-  await assert.rejects(
-    jobs.work(() => assert.fail()),
-    { ...inexact, applied: "no" },
-  );
-  assert.equal((await jobs.status()).ready, 1);
+  assert.deepEqual(await variable.get(), { id: ID });
+  const job = await jobs.claim();
+  await job.ack({ set: [{ name: "a", value: [job.value, -ID] }] });
+  assert.deepEqual([await variable.get(), await counter.add(2n)], [[ID, -ID], 2n ** 53n + 1n]);
 });
