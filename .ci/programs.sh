@@ -1,6 +1,6 @@
 # Defines `need PROGRAM…`, which installs missing programs as root on Debian, and otherwise fails and names them.
 
-# Each program, and the Debian packages that provide it.
+# Each program, and the Debian packages that provide it. Debian's Python and Node.js are too old.
 declare -A PACKAGES=(
     [chromium]="chromium fonts-dejavu-core"
     [curl]=curl
@@ -8,20 +8,16 @@ declare -A PACKAGES=(
     [git]=git
     [go]=golang-go
     [haproxy]=haproxy
-    [headers]=python3-dev # for compiling uWSGI
     [ip]=iproute2
     [jq]=jq
     [make]=make
     [nft]=nftables
     [nginx]=nginx
-    [node]=nodejs
-    [npm]=npm
     [openssl]=openssl
     [prometheus]=prometheus
     [promtool]=prometheus
     [spin]=spin
     [systemctl]=systemd
-    [venv]="python3 python3-venv"
     [wine]="wine64 wine64-preloader" # without the preloader, a process dies if its random heap address is one that Wine needs
 )
 # The tests start these servers themselves, so the programs are unpacked without Debian's services.
@@ -29,8 +25,7 @@ SERVERS=" haproxy nginx prometheus promtool "
 
 has() {
     case "$1" in
-    venv) "$PYTHON" -c 'import ensurepip, venv' ;;
-    headers) [[ -f "$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ]] ;;
+    node) node --eval 'process.exit(+(parseInt(process.versions.node) < 26))' ;;
     gcc) command -v gcc && [[ -e /usr/include/stdio.h ]] ;;
     chromium) command -v chromium || command -v google-chrome ;;
     wine) [[ -x /usr/lib/wine/wine64-preloader ]] || command -v wine64 || command -v wine ;;
@@ -63,7 +58,7 @@ need() {
     local program status=0
     for program; do
         has "$program" || { install_program "$program" && has "$program"; } || {
-            echo "$program is missing: install it${PACKAGES[$program]:+ (Debian: ${PACKAGES[$program]})}" >&2
+            echo "$program is missing or too old: install it${PACKAGES[$program]:+ (Debian: ${PACKAGES[$program]})}" >&2
             status=1
         }
     done

@@ -11,7 +11,7 @@ for key in global.index-url :env:.index-url; do # uv does not read pip's configu
     fi
 done
 
-VERSIONS=(3.11 3.12 3.13 3.14 3.15)
+VERSIONS=(3.14 3.15)
 
 version_of() {
     "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null

@@ -164,14 +164,14 @@ class Caller:
             record.outcome = Outcome.FAILED
         except StoreFull:
             record.outcome, record.hit_store_full = Outcome.FAILED, True
-        except (NotApplied, LimitReached, AuthenticationFailed, AccessDenied):
+        except NotApplied, LimitReached, AuthenticationFailed, AccessDenied:
             record.outcome = Outcome.FAILED
         except Rejected as error:
             record.outcome, record.result = Outcome.OK, error
         except SessionLost as error:
             record.outcome = Outcome.UNKNOWN
             self._check_session(step, record, error)
-        except (RaftcoordError, asyncio.CancelledError):
+        except RaftcoordError, asyncio.CancelledError:
             record.outcome = Outcome.UNKNOWN
         if self.host.negative_results.is_unfounded(step, record, started_at):
             self.fail("negative results", f"{record} says that its object was not ready, but no leader did")

@@ -139,7 +139,7 @@ class _Loop(uvloop.Loop):
         elif event == "call":
             if frame.f_code.co_filename == __file__:
                 return None
-            frame.f_trace = self.trace  # Python 3.13 enables opcode events only on a frame that is traced
+            frame.f_trace = self.trace  # Python enables opcode events only on a frame that is traced
             frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self.trace
 
@@ -300,7 +300,6 @@ class Lockstep:
         for loop, role in zip(self._loops, (*ROLES, "follower"), strict=True):
             loop.profile, loop.weight = profiles[role], 0.5 if role == "follower" else 1.0
         task = self._client_loop.create_task(work)
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 checks this in `settrace`
         gc.disable()  # finalizers would count for whichever role is running
         try:
             for _ in self._rounds_until_done(task):

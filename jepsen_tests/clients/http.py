@@ -190,7 +190,7 @@ def _parse(status: int, content: bytes, refusal: str) -> dict[str, Any]:
             and isinstance(body["message"], str)
             and (body["error"] in refusal.split() or status in _FAULT_STATUSES)
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         is_allowed = False
     if not is_allowed:
         raise ContractViolated(f"unexpected response {status}: {content!r}")
@@ -217,7 +217,7 @@ class _Lease:
         """Renew the lease, and return whether that worked."""
         try:
             response = await self._client.call("lease/renew", {"lease": self._text}, refusal="lease_lost")
-        except (NotApplied, OutcomeUnknown):
+        except NotApplied, OutcomeUnknown:
             return False
         if response.status == 200:
             self._extend(response)

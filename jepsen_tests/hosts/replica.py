@@ -220,7 +220,7 @@ class Replica:
             return None
         try:
             return await asyncio.to_thread(self.launch.observe, self.address, timeout_s)
-        except (OSError, RaftcoordError):
+        except OSError, RaftcoordError:
             return None
 
     async def wait_for_leader(self) -> bool:

@@ -74,7 +74,7 @@ async def _send(worker: Worker, handles: dict[str, Any], progress: dict[str, Any
         for target, number in progress["writes"]:
             await worker.objects.invoke(methods.get(target, pipeline.put), handles[target], number)
         await worker.objects.invoke(pipeline.flush)
-    except (NotApplied, Rejected):
+    except NotApplied, Rejected:
         progress["done"] = pipeline.done
         if not pipeline.done:
             raise

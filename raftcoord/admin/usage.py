@@ -41,7 +41,7 @@ def fetch_usage(
         try:
             with connect_to_replica(address, name, left_s(), credential) as connection:
                 return msgspec.convert(connection.ask("usage", timeout_s=left_s()), UsageReport)
-        except (ObserveError, msgspec.ValidationError):
+        except ObserveError, msgspec.ValidationError:
             return None
 
     # Prefix sizes are replicated, so they come from the most up-to-date replica.

@@ -147,7 +147,7 @@ def is_file_output() -> bool:
     try:
         mode = os.fstat(sys.stdout.fileno()).st_mode
         return stat.S_ISREG(mode) or (stat.S_ISCHR(mode) and not sys.stdout.isatty())
-    except (OSError, ValueError):  # stdout is closed, or is an in-memory stream
+    except OSError, ValueError:  # stdout is closed, or is an in-memory stream
         return False
 
 
@@ -157,7 +157,7 @@ def _stdout_pipe() -> int | None:
     try:
         descriptor = sys.stdout.fileno()
         return descriptor if stat.S_ISFIFO(os.fstat(descriptor).st_mode) else None
-    except (OSError, ValueError):  # stdout is closed, or is an in-memory stream
+    except OSError, ValueError:  # stdout is closed, or is an in-memory stream
         return None
 
 

@@ -44,8 +44,7 @@ class ReplicaLifeline(Lifeline):
         """Pause a running replica, and wait until it has stopped."""
         process.send_signal(signal.SIGSTOP)
         # The signal is asynchronous: until it takes effect, the replica could still respond.
-        if hasattr(os, "waitid"):  # macOS has it only from Python 3.13
-            os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self, process: subprocess.Popen[bytes]) -> None:
         """Resume a paused replica."""

@@ -19,7 +19,7 @@ def registry_directory() -> Path | None:
     try:
         path = Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local", "raftcoord")
         files.make_directory(str(path))
-    except (OSError, RuntimeError):  # RuntimeError: there is no home directory
+    except OSError, RuntimeError:  # RuntimeError: there is no home directory
         return None
     return path
 

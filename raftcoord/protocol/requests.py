@@ -154,7 +154,7 @@ def _peek_number(packed: bytes) -> int | None:
     try:
         head.read_array_header()
         number = head.unpack()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     return number if type(number) is int else None
 
@@ -167,7 +167,7 @@ def _peek_operation(request: bytes) -> bytes:
         head.read_array_header()
         head.skip()
         head.skip()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return b""
     return request[head.tell() : head.tell() + _HEAD_BYTES]
 

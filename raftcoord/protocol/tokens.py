@@ -89,7 +89,7 @@ class Token:
             raise ValueError(f"invalid token: it must start with {PREFIX!r} followed by the token's name")
         try:
             data = base64.b32decode(tail.upper())
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             data = b""
         secret, checksum = data[:SECRET_BYTES], data[SECRET_BYTES:]
         if len(data) != SECRET_BYTES + _CHECKSUM_BYTES or checksum != _checksum(name, secret):

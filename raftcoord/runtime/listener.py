@@ -199,7 +199,7 @@ class Listener(asyncio.AbstractServer):
                 return
             try:
                 accepted, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError, ConnectionResetError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError, ConnectionResetError:
                 return  # the last two: the client gave up while it was in the backlog
             except OSError as error:  # usually out of file descriptors
                 if self._log_throttle.should_log(f"{error.strerror}"):
@@ -308,7 +308,7 @@ class Listener(asyncio.AbstractServer):
         self._loop.remove_reader(pending.socket.fileno())
         try:
             first = pending.socket.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             self._loop.add_reader(pending.socket.fileno(), self._on_readable, pending)
             return
         except OSError:

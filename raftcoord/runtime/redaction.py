@@ -37,7 +37,7 @@ def _lacks_stack(error: BaseException) -> bool:
     if type(error) is RuntimeError and error.args == ("can't start new thread",):
         try:
             mmap.mmap(-1, _PROBE_BYTES, access=mmap.ACCESS_COPY).close()  # RLIMIT_DATA ignores shared maps
-        except (MemoryError, OSError):
+        except MemoryError, OSError:
             return True
     return False
 

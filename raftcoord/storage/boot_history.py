@@ -172,7 +172,7 @@ def read_peers_met(disk: Disk, data_dir: str) -> frozenset[str] | None:
     """Return the ids of the replicas whose boot ids a directory has stored, or None if that is unreadable."""
     try:
         return frozenset(read_fields(disk, f"{data_dir}/starts").get("met", ()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

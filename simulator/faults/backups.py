@@ -226,7 +226,7 @@ async def _connect(runtime: Runtime, address: str) -> ClientLink | None:
         connection, message, _ = await connect_and_handshake(
             runtime, place, "observer", {}, RESPONSE_TIMEOUT_S
         )
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         return None
     if is_hello(message) and message[2] == Code.OK and connection.is_open:
         return connection

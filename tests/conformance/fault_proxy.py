@@ -69,7 +69,7 @@ class FaultProxy(ThreadingHTTPServer):
         gateway = self.gateways[next(self.turns) % len(self.gateways)]
         try:
             reply = gateway.post(route, body, key=key, headers={"Authorization": headers["Authorization"]})
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return BAD_GATEWAY
         if reply.status == 200:
             self._stall(self.stall_responses, route)

@@ -74,7 +74,7 @@ class Forwarder(BaseHTTPRequestHandler):
         try:
             reply = next(balancer.turns).post(route, body, key=key, headers=headers)
             status, data = reply.status, json.dumps(reply.body).encode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             status, data = 502, b"Bad Gateway"
         if status == 200 and route in balancer.lose_next:
             balancer.lost_keys.add(key or "no key")

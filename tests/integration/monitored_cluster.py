@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
+from urllib.error import HTTPError
 from urllib.parse import quote
 from urllib.request import urlopen
 
@@ -208,6 +209,9 @@ class Monitored(Replicas):
         try:
             with urlopen(f"http://{self._prometheus}/-/ready", timeout=5):
                 return True
+        except HTTPError as response:
+            response.close()
+            return False
         except OSError:
             return False
 

@@ -54,7 +54,6 @@ def test_call_times_out_forked_child_connects_and_process_exits(patch, environme
 
 
 def test_exit_handler_connects_with_a_token_file(environment):
-    """Python 3.12 starts no thread at exit."""
     source = """
         import atexit, raftcoord
         raftcoord.Client().connect()

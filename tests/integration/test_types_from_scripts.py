@@ -79,8 +79,7 @@ SCRIPT = """
 
     # These types refer to names of the script, so only their classes can travel.
     named = [(Tree, Tree([Tree([])])), (typing.NewType("New", Renamed), Renamed(1))]
-    if sys.version_info >= (3, 12):
-        named.append((typing.TypeAliasType("Alias", Aliased), Aliased(1)))
+    named.append((typing.TypeAliasType("Alias", Aliased), Aliased(1)))
     for kind, value in named:
         codec = TypedCodec(kind, "variable")
         assert cloudpickle.loads(cloudpickle.dumps(codec.unpack(codec.pack(value)))) == value

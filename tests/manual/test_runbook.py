@@ -30,7 +30,7 @@ RUN_TWICE = ("docs/operations/backup-and-restore.md", "docs/operations/disaster-
 EXEMPT = {  # prefixes of commands that are not run here, with the reason
     **dict.fromkeys(("id raftcoord ", "runuser ", "test -s "), "`test_deployment.py` runs it"),
     **dict.fromkeys(("mkdir /media/", "cp -a ", "ln -sT "), "`test_deployment.py` runs it"),
-    "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
+    "python3 -m venv ": "the tests already have a virtual environment",
     "ln -sf ": "the tests already have a virtual environment",
     "install ": "`runbook.Host` sets up each host's directories, configuration and service",
     "systemctl enable ": "`runbook.Host` starts the service",

@@ -78,7 +78,7 @@ def check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     try:
         with open_backup(str(path)) as backup:
             Machine(KINDS).restore(backup.slices())
-    except (BackupError, ValueError):
+    except BackupError, ValueError:
         pass
 
 

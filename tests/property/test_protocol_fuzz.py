@@ -88,7 +88,7 @@ def test_random_subclass_values_round_trip_as_base_type(value: Any) -> None:
 def test_arbitrary_blob_unpacks_to_packable_value_or_is_rejected(blob: bytes) -> None:
     try:
         value = unpack_value(blob)
-    except (BadRequest, UnsupportedVersion):
+    except BadRequest, UnsupportedVersion:
         return
     assert described(unpack_value(pack_value(value))) == described(value)
 
@@ -101,7 +101,7 @@ def test_corrupt_value_blob_raises_only_protocol_errors(value: Any, data: st.Dat
     for corrupt in (bytes(blob), bytes(blob[: data.draw(st.integers(0, len(blob)))])):
         try:
             unpack_value(corrupt)
-        except (BadRequest, UnsupportedVersion):
+        except BadRequest, UnsupportedVersion:
             continue
 
 

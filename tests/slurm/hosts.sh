@@ -81,7 +81,7 @@ boot() { # HOST NUMBER
 run() {
     nsenter --target "$(<"$ROOT/state/$2.pid")" --net --uts --ipc --pid --mount \
         setpriv --reuid "$1" --regid "$1" --clear-groups --reset-env \
-        env SLURM_CONF=/mnt/etc/slurm.conf LANG=C.UTF-8 PATH=/mnt/package/bin:/usr/bin \
+        env SLURM_CONF=/mnt/etc/slurm.conf LANG=C.UTF-8 PATH=/mnt/package/bin:/mnt/python/bin:/usr/bin \
         PYTHONPATH=/mnt/package:/mnt/libraries bash -c "cd; $3"
 }
 

@@ -53,7 +53,7 @@ class Worker:
                     step(self.handle)
                 except NoAnswer:
                     raise
-                except (CallTimeout, JobFailed, LockLost):
+                except CallTimeout, JobFailed, LockLost:
                     pass
 
     def process(self, claims):

@@ -7,14 +7,12 @@ import signal
 import socket
 import struct
 import threading
-import time
 from unittest import mock
 
 import pytest
 
 from raftcoord.console.web import WebServer
 from raftcoord.local.ports import reserve
-from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.windows import api, sockets
 from raftcoord.runtime.windows.event_loop import ServerLoop, UnboundedSelector
 
@@ -176,13 +174,6 @@ def test_selector_watches_more_than_512_sockets():
         assert selector.select(0) == []
         last.sendto(b"x", last.getsockname())
         assert [(key.fileobj, events) for key, events in selector.select(60)] == [(last, 1)]
-
-
-def test_clocks_do_not_depend_on_the_coarse_monotonic_clock(monkeypatch):
-    with contextlib.closing(ServerLoop()) as loop, monkeypatch.context() as patch:
-        patch.setattr(time, "monotonic", lambda: 0.0)
-        assert time.perf_counter() <= loop.time() <= time.perf_counter()
-    assert MonotonicClock.now is time.perf_counter
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGBREAK])

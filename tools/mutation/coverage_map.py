@@ -134,7 +134,7 @@ class CheckSuite:
             try:
                 with _time_limit(PROCESSES_S_MAX) if has_processes else _cpu_limit(limit_cpu_s):
                     self.run_check(name)
-            except (Failure, RecordingTimeout):
+            except Failure, RecordingTimeout:
                 continue  # it fails even without a mutant, or is too slow
             took_s = time.monotonic() - began if has_processes else 0.0
             judges.append(Check(name, time.process_time() - began_cpu_s, took_s))

@@ -64,7 +64,7 @@ def _end(process: int) -> None:
     for end in (os.killpg, os.kill):  # it may not have created its group yet
         try:
             end(process, signal.SIGKILL)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             continue
     os.waitpid(process, 0)
 

@@ -28,7 +28,7 @@ def parse_max_age(max_age: Timeout) -> float:
     """Convert `max_age`, which may be 0, to seconds. Raises TypeError or ValueError."""
     try:
         max_age_s = parse_timeout(max_age)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         max_age_s = None
     return parse_duration(max_age, what="max_age") if max_age_s is None else max_age_s  # it words the error
 

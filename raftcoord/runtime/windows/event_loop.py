@@ -14,7 +14,6 @@ import signal
 import socket
 import struct
 import sys
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -67,10 +66,6 @@ class ServerLoop(asyncio.SelectorEventLoop):
         self._wakeup: tuple[socket.socket, socket.socket] | None = None
         self._multimedia = ctypes.WinDLL("winmm")
         self._multimedia.timeBeginPeriod(_TIMER_PERIOD_MS)
-
-    def time(self) -> float:
-        """Before Python 3.13, `time.monotonic` advances in steps of 15.6 ms."""
-        return time.perf_counter()
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
         """Call `callback` on a signal. Another process cannot send SIGTERM, so Ctrl-Break counts as that."""

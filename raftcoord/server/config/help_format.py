@@ -17,10 +17,10 @@ _DESCRIPTION_INDENT: Final = " " * (_OPTION_WIDTH_MAX + 4)
 class ClickStyleParser(argparse.ArgumentParser):
     """A parser for options only, whose help has `Usage:`, `Options:` and two aligned columns."""
 
-    def format_usage(self) -> str:
+    def format_usage(self, formatter: object = None) -> str:
         return f"Usage: {self.prog} [OPTIONS]\n"
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: object = None) -> str:
         actions = sorted(self._actions, key=lambda action: action.dest == "help")  # --help comes last
         sections = (
             self.format_usage().rstrip(),

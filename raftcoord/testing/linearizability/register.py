@@ -97,7 +97,7 @@ def number_values(register: Register, history: History) -> list[Effect] | None:
                 effects.append((number(call.expected), None, number(call.value)))
             else:
                 effects.append((None, number(call.expected), None))
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return None
     return effects
 

@@ -86,15 +86,10 @@ class Result:
             lines += [f"  ... {more_count} more"] if more_count > 0 else []
         return "\n".join(lines)
 
-
-def _restore(result: Result, values: list[Any]) -> None:
-    """Unpickle a result. 0.8.0 stored no `_diagnosis`."""
-    for one, value in zip(fields(result), (*values, ()), strict=False):
-        object.__setattr__(result, one.name, value)
-
-
-# Not a method, which `dataclass` would replace in early releases of Python 3.11.
-Result.__setstate__ = _restore  # type: ignore[attr-defined]
+    def __setstate__(self, values: list[Any]) -> None:
+        """Unpickle a result. 0.8.0 stored no `_diagnosis`."""
+        for one, value in zip(fields(self), (*values, ()), strict=False):
+            object.__setattr__(self, one.name, value)
 
 
 class Finding(NamedTuple):

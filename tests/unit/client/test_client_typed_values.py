@@ -276,24 +276,22 @@ def test_untyped_handle_uses_plain_codec_directly() -> None:
     assert converters(None, "x") == (pack_value, unpack_value)
 
 
-if sys.version_info >= (3, 12):  # `make compatible` runs this file on later versions
+@pytest.mark.parametrize(
+    "base",
+    [
+        "class Base[T: OnlyForTypeCheckers]: ...",
+        "class Base[T: list[T]]: ...",
+        "type Key = OnlyForTypeCheckers\nclass Base[T](Root[Key]): ...",
+        "type Key = list[Key]\nclass Base[T](Root[Key]): ...",
+    ],
+)
+def test_lazy_bound_or_alias_may_be_undefined_or_recursive(base: str) -> None:
+    names = {"__name__": __name__}
+    exec(f"class Root[T]: ...\n{base}", names)
 
-    @pytest.mark.parametrize(
-        "base",
-        [
-            "class Base[T: OnlyForTypeCheckers]: ...",
-            "class Base[T: list[T]]: ...",
-            "type Key = OnlyForTypeCheckers\nclass Base[T](Root[Key]): ...",
-            "type Key = list[Key]\nclass Base[T](Root[Key]): ...",
-        ],
-    )
-    def test_lazy_bound_or_alias_may_be_undefined_or_recursive(base: str) -> None:
-        names = {"__name__": __name__}
-        exec(f"class Root[T]: ...\n{base}", names)
+    @dataclass
+    class Task(names["Base"][int]):
+        size: int
 
-        @dataclass
-        class Task(names["Base"][int]):
-            size: int
-
-        pack, unpack = converters(Task, "variable")
-        assert unpack(pack(Task(1))) == Task(1)
+    pack, unpack = converters(Task, "variable")
+    assert unpack(pack(Task(1))) == Task(1)

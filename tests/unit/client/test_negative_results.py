@@ -80,7 +80,7 @@ async def is_positive(name: str, client: aio.Client) -> bool:
         return await CALLS[name](client, 0.01) != 0
     except NoAnswer:
         raise
-    except (CallTimeout, BarrierBroken):
+    except CallTimeout, BarrierBroken:
         return False
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 from typing import Any
 
 import pytest
@@ -265,4 +264,4 @@ async def test_held_claim_adds_few_gc_tracked_objects(peer: Peer, client: aio.Cl
     gc.collect()
     per_claim = (len(gc.get_objects()) - before) / len(batch)
     await client.close()  # a failure's traceback would keep held claims alive into the next test
-    assert per_claim < (10 if sys.version_info < (3, 14) else 11), per_claim  # 3.14 tracks empty dicts too
+    assert per_claim < 11, per_claim

@@ -121,7 +121,7 @@ def test_json_forms_change_no_value_that_is_readable_without_them() -> None:
         for kind, stored in samples:
             try:
                 strict = msgspec.convert(stored, kind, builtin_types=builtin)
-            except (TypeError, msgspec.ValidationError):
+            except TypeError, msgspec.ValidationError:
                 continue
             assert repr(read(kind, stored)) == repr(strict), kind
             compared += 1
