@@ -83,3 +83,9 @@ def lose_session(store):
         store.aio.core.on_session_lost(store.aio.core.session, "test")
 
     store.run(lose())
+
+
+def set_handler(scheduler, operation, handler) -> None:
+    """Replace a request handler, even if Dask has cached the current one."""
+    scheduler.handlers[operation] = handler
+    getattr(scheduler, "_get_handler_cache", {}).clear()

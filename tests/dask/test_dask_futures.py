@@ -20,7 +20,7 @@ from raftcoord import OutcomeUnknown
 from raftcoord.dask import Event, Queue, RaftcoordPlugin, Variable, bridge, futures, names
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.protocol.sessions import CloseSession
-from tests.dask.dask_world import in_async_client, start_dask
+from tests.dask.dask_world import in_async_client, set_handler, start_dask
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -383,9 +383,12 @@ def before_lookup(cluster, action):
         await asyncio.to_thread(action)
         return cluster.scheduler.get_task_status(keys)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(cluster.scheduler.handlers, "get_task_status", get_task_status)
+    original = cluster.scheduler.handlers["get_task_status"]
+    set_handler(cluster.scheduler, "get_task_status", get_task_status)
+    try:
         yield
+    finally:
+        set_handler(cluster.scheduler, "get_task_status", original)
 
 
 @pytest.fixture(params=["sync", "async"])

@@ -21,7 +21,7 @@ from raftcoord.dask.futures import HOLDER_PREFIX
 from raftcoord.dask.own_objects import warn_client
 from raftcoord.dask.queue import StoredQueue
 from raftcoord.dask.variable import StoredVariable
-from tests.dask.dask_world import dask_client, in_async_client, start_dask
+from tests.dask.dask_world import dask_client, in_async_client, set_handler, start_dask
 from tests.support.full_store import STORE_BYTES_MAX, full_store
 from tests.support.waiting import eventually
 
@@ -349,12 +349,12 @@ def test_reader_of_value_on_scheduler_survives_concurrent_writes(redirect):
         get = client.cluster.scheduler.handlers["variable_get"]
 
         async def get_after_write(name, timeout):
-            client.cluster.scheduler.handlers["variable_get"] = get
+            set_handler(client.cluster.scheduler, "variable_get", get)
             await asyncio.wrap_future(pool.submit(variable.set, np.array(1)))
             assert await asyncio.to_thread(eventually, lambda: name not in holders(client))
             return await get(name=name, timeout=timeout)
 
-        client.cluster.scheduler.handlers["variable_get"] = get_after_write
+        set_handler(client.cluster.scheduler, "variable_get", get_after_write)
         assert variable.get() == 1
 
 

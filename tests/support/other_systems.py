@@ -158,6 +158,7 @@ def become(system: str) -> None:
                 delattr(there, name)
         if hasattr(there, "__all__"):  # gevent copies every name in it
             there.__all__ = [name for name in there.__all__ if hasattr(there, name)]
+    os.process_cpu_count = os.cpu_count  # as `os` defines it without `sched_getaffinity`
     sys.platform = system
     sys.addaudithook(_refuse_proc)
 
