@@ -50,6 +50,15 @@ UPGRADE_STEPS: Final = {
     "raftcoord/objects/semaphore/handle.py": ("    async def delete(", f"{_CLOSE}    async def delete("),
     "raftcoord/objects/semaphore/sync.py": ("    def delete(", f"{_CLOSE}    def delete("),
     "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
+    # Python 3.14 warns of an unclosed `HTTPError`, and can miss a signal just before a blocking call.
+    "tests/integration/monitored_cluster.py": (
+        "except OSError:",
+        'except OSError as error:\n            getattr(error, "close", bool)()',
+    ),
+    "tests/integration/test_alerts_fire.py": (
+        "sys.stdin.read()",
+        'while True: __import__("time").sleep(0.1)',
+    ),
 }
 
 

@@ -49,11 +49,12 @@ summary.STALLED_MS = 1000
 runpy.run_module("raftcoord.server", run_name="__main__")
 """
 WORKER = """
-import signal, sys, raftcoord
+import signal, sys, time, raftcoord
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with raftcoord.Client(sys.argv[1], session_ttl=60), raftcoord.Queue("deploy").claim_many(10) as claims:
     print(len([claim.value for claim in claims]), flush=True)
-    sys.stdin.read()
+    while True:  # Python can miss a signal that arrives just before a blocking call
+        time.sleep(0.1)
 """
 
 
