@@ -86,6 +86,7 @@ class Oracle:
         self.index = 0  # the last entry applied to the model
         self.acknowledged_index = 0  # the highest index that any client has observed
         self.final_results: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
+        self._refusals: dict[Key, tuple[int, Any, int]] = {}  # the latest result that no session stores
         self.waited: set[Key] = set()  # the commands that the log has made wait
         self._on_holders, self._on_expired = on_holders, on_expired
         self._holder_changes: list[str] = []  # grants and session ends in the current entry
@@ -239,6 +240,8 @@ class Oracle:
         if key in self.final_results and self.final_results[key][:2] not in limits.NOT_STORED:
             return
         self.final_results[key] = (result[0], result[1], self.index)
+        if tuple(result) in limits.NOT_STORED:
+            self._refusals[key] = self.final_results[key]
         if assigned is not None and assigned in self.model.fences():
             what = name_of(type(operation))
             self._holder_changes.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
@@ -372,6 +375,8 @@ class Oracle:
             raise Violation("once", f"{where} is still awaited, but was rejected as a stale duplicate")
         response = (code, payload)
         final = self.final_results.get(key)
+        if final is not None and final[0] == Code.CANCELLED and response in limits.NOT_STORED:
+            final = self._refusals.get(key, final)  # a cancel crossed the refusal, and neither had an effect
         if final is not None and _deep_equal(final[:2], response):
             if final[2] <= sent_index:
                 raise Violation(

@@ -167,6 +167,25 @@ class TestWrites:
         with pytest.raises(Violation, match="but the log has"):
             log.oracle.check_response(key, variable.Set(V, ONE), OK, 7, 0)
 
+    @pytest.mark.parametrize("is_cancelled", [True, False])
+    def test_refusal_stays_true_after_a_cancel_but_not_after_a_successful_retry(
+        self, is_cancelled, monkeypatch
+    ) -> None:
+        for module in ("raftcoord.machine.session", "simulator.model.limits"):
+            monkeypatch.setattr(f"{module}.OPEN_SEQUENCES_MAX", 1)
+        log, write = Log(), variable.Set(V, ONE)
+        log.do(0, write)
+        refusal = log.do(0, write)
+        assert refusal[0] == Code.LIMIT
+        session, sequence = key = log.key
+        if is_cancelled:
+            log.do(0, Cancel(sequence))
+            log.oracle.check_response(key, write, *refusal, 0)
+        else:
+            assert log.add(Command(session, sequence, sequence - 1, write)).results[0][0] == OK
+            with pytest.raises(Violation, match="but the log has"):
+                log.oracle.check_response(key, write, *refusal, 0)
+
 
 class TestRealTime:
     """A request sent after another one's response is ordered after it."""
