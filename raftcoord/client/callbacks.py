@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -22,6 +23,11 @@ def check_function(function: Any, what: str) -> None:
         raise TypeError(
             f"{what} must be given a function, not {type(function).__qualname__}: pass it without calling it"
         )
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a signature without evaluating its annotations, which may need a `TYPE_CHECKING` import."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
 
 
 def callback_name(function: Callable[..., object]) -> str:

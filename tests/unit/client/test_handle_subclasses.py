@@ -38,6 +38,17 @@ def test_subclass_is_not_passed_options_that_are_not_set(api, kind, monkeypatch)
     assert copy.copy(Own("n")).name == "n"
 
 
+def test_annotations_of_a_subclass_are_not_evaluated(api):
+    class Base(api.Queue):
+        def __init__(self, name, client: ImportedOnlyForTypeChecking = None, **options):  # noqa: F821
+            super().__init__(name, client=client, **options)
+
+    class Jobs(Base):
+        pass
+
+    assert copy.copy(Jobs("n")).name == "n"
+
+
 def test_subclass_loads_pickle_of_release_that_stored_unset_option(api):
     class Shutdown(api.Event):
         def __init__(self, name, client=None):
