@@ -36,8 +36,13 @@ def cluster(tmp_path):
         yield cluster
 
 
-def test_printed_commands_keep_the_jobs_and_unblock_the_upgrade(cluster, capsys):
-    upgrade = ["--address", cluster.address, "upgrade"]
+@pytest.mark.parametrize("option", ["--address", "--config"])
+def test_printed_commands_keep_the_jobs_and_unblock_the_upgrade(cluster, capsys, tmp_path, option):
+    config = tmp_path / "raftcoord.toml"
+    config.write_text(
+        f'name = "r1"\ndata_dir = "data"\nlisten = "{cluster.address}"\npeers = "r1=127.0.0.1:1"'
+    )
+    upgrade = ["upgrade", option, cluster.address if option == "--address" else str(config)]
     with pytest.raises(RequestImpossible, match=r"'jobs' and 1 more.*force=True"):
         Admin(cluster.address).upgrade(check=True)
     assert run(upgrade) == 1

@@ -10,7 +10,7 @@ import click
 
 from raftcoord.admin.admin import Comparison
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.operator import make_admin, make_command_formatter, operator_options
 from raftcoord.cli.options import given_commands
 from raftcoord.cli.output import echo
 from raftcoord.protocol.errors import Rejected, RequestImpossible
@@ -68,7 +68,7 @@ def _list_dropping_queues(response: dict[str, Any]) -> None:
     """Print the command that keeps the failed jobs of each queue in an upgrade's response."""
     for name in map(unpack_value, response.get("dropping", ())):
         flags = ("--dead-letters", f"{name[-1] if isinstance(name, tuple) and name else name}-dead")
-        command = given_commands().for_object(None, ("queue", "configure"), name, flags=flags)
+        command = make_command_formatter().for_object(None, ("queue", "configure"), name, flags=flags)
         remedy = command or "call its `configure(dead_letter=…)` in Python"
         echo(f"Queue {name!r} drops its failed jobs. To keep them: {remedy}")
 
