@@ -188,7 +188,7 @@ async def test_group_that_snoozes_without_end_is_blocked_and_its_command_outlast
     await snooze(11)
     assert "is blocked" not in await operator.text(view)
     await snooze(1)
-    assert 'is blocked by "throttled": snoozed for 1 min, retry in' in await operator.text(view)
+    assert 'is blocked by "throttled": snoozed for 1 min in total, retry in' in await operator.text(view)
     command = await operator.command(view, "delete it")
     await snooze(2)
     assert [await operator.follow(command) for _ in range(2)] == [0, 1]
