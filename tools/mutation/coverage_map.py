@@ -115,6 +115,7 @@ class CheckSuite:
         """Run a file's checks and cache their coverage. Call this only in a disposable process."""
         tracer = coverage.Coverage(data_file=None, include=sorted({each.file for each in functions}))
         tracer.set_option("run:disable_warnings", ["no-data-collected"])
+        tracer.set_option("run:core", "ctrace")  # the default reports a line only for its first check
         has_processes = file in self._with_processes
         if has_processes:
             record_subprocesses(self._package, folder)

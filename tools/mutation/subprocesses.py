@@ -59,6 +59,7 @@ _thread.start_new_thread = start_traced
 """
 RECORDING: Final = """
 [run]
+core = ctrace
 parallel = true
 sigterm = true
 patch = _exit

@@ -101,6 +101,7 @@ reason = "its change cannot be made any more"
 
 
 def mutate(directory: Path, *arguments: str, program: str = COMMAND) -> subprocess.CompletedProcess[str]:
+    (directory / "pytest.ini").write_text("[pytest]\nfilterwarnings = error")  # as in this repository
     command = [sys.executable, "-c", program, str(directory), "--jobs", "2", *arguments]
     path = f"{Path(__file__).parents[3]}/tools:{directory}"
     return subprocess.run(
