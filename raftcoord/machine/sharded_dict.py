@@ -10,7 +10,8 @@ Invariants:
   2. A step touches a bounded number of chunks and shards. Shards have unequal sizes, so that they do not all
      resize at the same time.
   3. A chunk is saved for its frozen view before it changes.
-  4. Shards hold only bytes and integers, so the garbage collector does not traverse them.
+  4. Shards are created once and never copied, so young garbage collections visit them only while they are
+     small. This relies on the caller to allocate an object per key, because only that triggers a collection.
 """
 
 from __future__ import annotations
