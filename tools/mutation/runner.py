@@ -24,7 +24,7 @@ TESTS_CPU_S_MAX: Final = 10.0  # test budget per mutant, in recorded CPU time
 PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, in wall-clock time
 SPARE_CPU_S: Final = 2.0  # a check's limit is this plus five times its recorded time
 IDLE_LOOK_S: Final = 4.0
-IDLE_CPU_S: Final = 0.02  # a process that uses less across three samples is considered hung
+IDLE_CPU_S: Final = 0.1  # a hung process uses less across three samples, although a blocking call polls
 TEXT_MAX: Final = 300
 BEGUN, FINDING = "begun", "finding"
 
