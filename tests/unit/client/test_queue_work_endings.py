@@ -92,6 +92,22 @@ async def test_job_that_returns_after_the_loss_of_its_claim_is_reported(rig, cap
 
 
 @asyncio_only
+async def test_fatal_error_of_a_job_that_lost_its_claim_ends_the_worker(rig):
+    class Fatal(BaseException):
+        pass
+
+    async def handler(claim):
+        try:
+            await rig.gated(claim)
+        except asyncio.CancelledError:
+            raise Fatal from None
+
+    await rig.fill(1, retry_delay="1h", time_limit=2)
+    with pytest.raises(Fatal):
+        await rig.work(handler, timeout=0)
+
+
+@asyncio_only
 async def test_cancelled_worker_logs_no_failed_job(rig, caplog):
     await rig.fill(2)
     task = rig.work(concurrency=2)
