@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from raftcoord.machine import context
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import LIMIT_MAX, Reserve
 from raftcoord.protocol.cluster import RaiseVersion
@@ -112,3 +113,10 @@ def test_served_reservations_stop_counting_against_the_wait_queue_bound(harness:
     live = counted()
     harness.restore()
     assert live == counted() < queued
+
+
+def test_rate_limit_refuses_a_waiter_beyond_the_wait_queue_bound(harness, monkeypatch):
+    monkeypatch.setattr(context, "WAIT_QUEUE_LENGTH_MAX", 2)
+    client = client_at(harness, 10)
+    codes = [Code.OK, Code.WAITING, Code.WAITING, Code.LIMIT]
+    assert [client.send(Take(b"api", 1, HOUR_MS, 1, 9 * HOUR_MS))[0] for _ in codes] == codes
