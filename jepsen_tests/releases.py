@@ -34,7 +34,6 @@ PUBLISHED: Final = {  # oldest first
     "0.14.0": "e5ff8b98cee888579375872455b9ddb6c6bd6287",
     "0.15.0": "6756d16d3c6115be7a78043813ff0d76f7df553e",
     "0.16.0": "97433d966ce264fc6862de0fa6b13bfddb237f34",
-    "0.17.0": "bf6c064b5660f63bb4a381877c84277f6c74a137",
 }
 LATEST: Final = list(PUBLISHED)[-1]
 # This tree's own version is published too, until the version is raised.
