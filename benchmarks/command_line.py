@@ -1,7 +1,5 @@
 """The command-line options that the queue and PostgreSQL benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Collection, Sequence
 from pathlib import Path

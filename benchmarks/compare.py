@@ -8,8 +8,6 @@ Invariants:
   2. The two turns of a round are adjacent, and the side that goes first alternates.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ Pages are plain Markdown and readable without Sphinx. `read` preprocesses each p
   5. SVG images are inlined, so that they follow the light or dark theme.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

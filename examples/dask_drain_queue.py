@@ -6,8 +6,6 @@
 lock, because another task could take the last item between the two calls.
 """
 
-from __future__ import annotations
-
 from dask_setup import Halfway, main, nothing
 from distributed import Client
 

@@ -5,8 +5,6 @@
 Every other task gets a string instead of a number.
 """
 
-from __future__ import annotations
-
 from dask_setup import Halfway, main, nothing
 from distributed import Client
 

@@ -6,8 +6,6 @@ Only the Future's key is stored in raftcoord. Dask keeps the array as long as th
 even after the client that scattered it has exited.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from dask_setup import Halfway, main, nothing
 from distributed import Client

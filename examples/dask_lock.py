@@ -6,8 +6,6 @@ A read-modify-write is not atomic, so without a lock concurrent tasks overwrite 
 lock, the ten tasks write the values 2 to 11.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

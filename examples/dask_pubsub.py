@@ -6,8 +6,6 @@ Dask removed `Pub` and `Sub` in release 2025.4. raftcoord's topics are replicate
 neither drops nor duplicates messages.
 """
 
-from __future__ import annotations
-
 from dask_setup import Halfway, main, nothing
 from distributed import Client
 

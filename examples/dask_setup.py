@@ -4,8 +4,6 @@ Unless it is given addresses, each example starts local Dask workers and three r
 them on exit.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Callable, Iterator

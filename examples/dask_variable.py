@@ -5,8 +5,6 @@
 The tasks start first and block until y is set. With --kill-leader, the leader dies while they wait.
 """
 
-from __future__ import annotations
-
 from dask_setup import Halfway, main, nothing
 from distributed import Client
 

@@ -4,8 +4,6 @@ The keeper is a separate interpreter, which no patch in its client reaches. So `
 client start this module instead of the real one.
 """
 
-from __future__ import annotations
-
 from raftcoord.client.keeper import process
 from raftcoord.client.keeper.table import Slot
 from raftcoord.client.session.keepalive import KEEP_ALIVES_PER_TTL

@@ -4,8 +4,6 @@ Each checker reads the same generated history in a new process, with the same li
 Porcupine runs if `jepsen-porcupine` is installed. The benchmark fails if a checker returns a wrong verdict.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

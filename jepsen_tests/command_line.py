@@ -1,7 +1,5 @@
 """Runs `raftcoord` CLI commands in this process, which avoids the cost of starting an interpreter."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import threading

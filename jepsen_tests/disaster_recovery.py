@@ -1,7 +1,5 @@
 """Disaster recovery check: recovers the cluster from one replica, then restarts the other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ Porcupine gets the operations of every `LinearizabilityCheck`, and Elle gets the
 its executable is installed: `jepsen-porcupine` (see porcupine.go) or `elle-cli`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

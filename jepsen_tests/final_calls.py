@@ -3,8 +3,6 @@
 By then all faults are healed and all other sessions have ended, so every call must succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

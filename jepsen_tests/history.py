@@ -9,8 +9,6 @@ Invariants:
   3. A process has one call in flight. After an `info`, its worker continues under a new process number.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

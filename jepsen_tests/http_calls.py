@@ -1,7 +1,5 @@
 """Checks on the calls of the HTTP clients, beyond the workload's own."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The texts that nemeses search for in replica logs. A test checks that the package still logs each one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CORRUPTION_FOUND: Final = "damage_found"

@@ -1,7 +1,5 @@
 """Runs a list of tests sequentially, and adds a row to a summary table after each."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

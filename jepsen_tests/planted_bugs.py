@@ -5,8 +5,6 @@ without a quorum steps down before its successor is elected), responses sent jus
 depend on, and anything that a client loses in the few milliseconds between two calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module

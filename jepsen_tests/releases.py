@@ -1,7 +1,5 @@
 """Other releases for upgrade tests: published ones from Git, and a future one from tests/integration."""
 
-from __future__ import annotations
-
 import subprocess
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Restores a backup into a new cluster, and records a final read of its contents."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

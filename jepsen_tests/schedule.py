@@ -4,8 +4,6 @@ Faults of one family run sequentially, and faults of different families may over
 injects faults less often, so that clients still make progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Offline state comparison: rebuilds each stopped replica's state from its data directory."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Entry point of `python -m simulator`."""
 
-from __future__ import annotations
-
 from raftcoord.cli import run_command_line
 
 if __name__ == "__main__":

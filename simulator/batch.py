@@ -5,8 +5,6 @@ Invariants:
      which terminates all runs in progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import multiprocessing

@@ -3,8 +3,6 @@
 The calls themselves are defined in `kinds/`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from typing import Any, Final, Protocol, TypeAlias

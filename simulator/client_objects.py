@@ -1,7 +1,5 @@
 """The in-memory state of a simulated client process: its handles and the grants that they hold."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, NamedTuple, TypeVar

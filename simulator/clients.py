@@ -1,7 +1,5 @@
 """Simulated client hosts: real `raftcoord.aio` clients whose responses are checked against the oracle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The `python -m simulator` command: argument parsing and output."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import sys

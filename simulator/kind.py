@@ -1,7 +1,5 @@
 """The types with which each module in `kinds/` declares its model, workload and history check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias

@@ -4,8 +4,6 @@ CLI commands and admin tools use these services directly instead of through a `R
 only on the threads of a simulated `Program`. All other threads get the real services.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -8,8 +8,6 @@ Invariants:
   3. The threads of a killed process exit. Calls that they make while unwinding have no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -6,8 +6,6 @@ Invariants:
      outcome is unknown, never failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from enum import Enum

@@ -7,8 +7,6 @@ Invariants:
   1. The checkout is never modified, and the other revision's code runs only in subprocesses.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -4,8 +4,6 @@ Uses delta debugging (Zeller and Hildebrandt, IEEE TSE 2002), from coarse to fin
 failure, because a shorter run may expose the same bug through a different invariant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 

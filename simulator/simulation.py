@@ -1,7 +1,5 @@
 """Runs one scenario and reports its result."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

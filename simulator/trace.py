@@ -3,8 +3,6 @@
 Tracing is slow, so a failing scenario is run a second time to get its trace.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final

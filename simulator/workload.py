@@ -8,8 +8,6 @@ Invariants:
      not enable it.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final, TypeAlias
 

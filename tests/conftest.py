@@ -4,8 +4,6 @@
 Review the diff afterwards.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

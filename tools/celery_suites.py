@@ -10,8 +10,6 @@ The run fails if a test passes only on Redis and is not listed in `REASONS`. pyt
 plugin.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

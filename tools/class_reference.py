@@ -6,8 +6,6 @@ therefore appear as they are written.
 Each docstring is complete, for `help()` and editors. A page states once what many of them repeat.
 """
 
-from __future__ import annotations
-
 import enum
 import importlib
 import inspect
@@ -17,6 +15,7 @@ from functools import cached_property
 from typing import Any, ForwardRef
 
 import raftcoord
+from raftcoord.client.callbacks import signature_of
 
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n((?: .*\n?|\n)+)", re.MULTILINE)
 ENTRY_BEGINS = re.compile(r"^(?= {4}\S)", re.MULTILINE)
@@ -201,7 +200,7 @@ def _is_awaited(member: Any) -> bool:
 def _form(name: str, member: Any) -> str:
     """Return a member's usage, such as `await get(timeout: Timeout = None) -> T`."""
     function = _function_of(member)
-    result = inspect.signature(function).return_annotation
+    result = signature_of(function).return_annotation
     if isinstance(member, property | cached_property):
         return f"{name}: {_annotation(result)}"
     called = f"{name}{_parameters(function)}"
@@ -215,7 +214,7 @@ def _parameters(function: Callable[..., Any]) -> str:
 
     A type is omitted if the page's common arguments give it, or if it is just the type of the default.
     """
-    parameters = list(inspect.signature(function).parameters.values())
+    parameters = list(signature_of(function).parameters.values())
     if not isinstance(function, type):
         parameters = parameters[1:]
     common = DASK_TYPES if function.__module__.startswith("raftcoord.dask") else COMMON_TYPES

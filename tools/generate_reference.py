@@ -11,11 +11,8 @@ Invariants:
   3. Each item has its own line, in a stable order, which keeps merge conflicts rare.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
-import inspect
 import json
 import re
 import sys
@@ -32,6 +29,7 @@ from class_reference import asyncio_classes, classes
 import raftcoord
 from raftcoord import RaftcoordError
 from raftcoord.cli.app import cli
+from raftcoord.client.callbacks import signature_of
 from raftcoord.http_api.errors import ERROR_CODES
 from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.http_api.openapi import document_text
@@ -301,7 +299,7 @@ def requests() -> str:
         described = control._reads[name][1] if name in control._reads else function
         meaning, _, _ = cleandoc(described.__doc__ or "").partition("\n\nRaises:")
         context = ADMIN_CONTEXT if name in control._admin.requests else CONTROL_CONTEXT
-        given = [name for name in inspect.signature(function).parameters if name not in context]
+        given = [name for name in signature_of(function).parameters if name not in context]
         rows.append(f"| `{name}({', '.join(given)})` | {' '.join(meaning.split())} |")
     return "\n".join(rows)
 

@@ -4,8 +4,6 @@ Usage: python tools/release.py. A disagreement is an error. An undated changelog
 are not, so that CI can run `make release` on every commit.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 import subprocess

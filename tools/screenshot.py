@@ -4,8 +4,6 @@ Workers share queues and locks while a real browser shows the UI. Each PNG embed
 so that `make lint` can detect an outdated screenshot.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import contextlib

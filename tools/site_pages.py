@@ -3,8 +3,6 @@
 Only `conf.py` needs this. The pages themselves are plain Markdown and readable in a clone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

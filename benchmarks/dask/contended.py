@@ -1,7 +1,5 @@
 """Measures jobs in which every worker thread competes for one object, and checks their results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final

@@ -6,8 +6,6 @@ Invariants:
   2. Resources are counted while all handles are alive.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -3,8 +3,6 @@
 The same code measures both systems. Only the module that provides the classes differs.
 """
 
-from __future__ import annotations
-
 import importlib
 import time
 from collections.abc import Callable

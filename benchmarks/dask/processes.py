@@ -6,8 +6,6 @@ Invariants:
   3. Each server has its own process session, like a replica, because Linux divides CPU time among sessions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -8,8 +8,6 @@ Invariants:
   3. Each subscriber checks that it received every message, in order.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import Any, Final

@@ -6,8 +6,6 @@ It connects to the scheduler, waits for the workers, runs the section, and print
 samples per figure name.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts a three-replica cluster on a chosen disk, and fills it with variables."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -12,8 +12,6 @@ Invariants:
      `UNSENT_BYTES_MAX`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -8,8 +8,6 @@ Invariants:
      machine's speed drifts over minutes, and a ratio of two medians would include that drift.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

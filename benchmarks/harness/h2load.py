@@ -6,8 +6,6 @@ Invariants:
   2. A gRPC error has HTTP status 200 but no body, so a run is valid only if the bodies add up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Long histories of a correct register or counter, for the checker's tests and its benchmark."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Host and process statistics: CPU time, memory, file system type and sync latency."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -11,8 +11,6 @@ Invariants:
   3. All Python code is counted, including the standard library's, except the code in this file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import heapq

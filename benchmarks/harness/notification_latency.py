@@ -5,8 +5,6 @@ Invariants:
      ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

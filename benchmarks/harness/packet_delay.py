@@ -8,8 +8,6 @@ Invariants:
   1. Packets keep their order, and their delays overlap. None is dropped, and there is no bandwidth limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -5,8 +5,6 @@ Invariants:
   2. All columns share their axes, so that they can be compared. The y axes start at 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Formats benchmark figures as a terminal table and as JSON. `page.py` writes the manual's tables."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import tempfile

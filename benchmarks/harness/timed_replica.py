@@ -4,8 +4,6 @@ A timer fires every millisecond, and each line has the monotonic time and the lo
 previous firing. That is an upper bound for the steps in between, which other processes do not affect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

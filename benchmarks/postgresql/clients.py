@@ -5,8 +5,6 @@ Invariants:
   2. Each turn starts with new, analyzed tables, so PostgreSQL never pays for bloat or vacuum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

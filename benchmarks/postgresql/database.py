@@ -1,7 +1,5 @@
 """The tables and statements of the hand-written job queue, and their setup."""
 
-from __future__ import annotations
-
 from importlib import metadata
 from importlib.util import find_spec
 from typing import Any, Final

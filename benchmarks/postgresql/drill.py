@@ -11,8 +11,6 @@ Invariants:
      `DETECTION_S` after a freeze, as a quick failover manager would.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

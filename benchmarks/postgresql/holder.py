@@ -9,8 +9,6 @@ Invariants:
   3. A holder never gives up early, and settings are the defaults, except for the timeout of a statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

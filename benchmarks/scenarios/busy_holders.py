@@ -6,8 +6,6 @@ Invariants:
   3. The rows run concurrently, because they mostly wait. None starts before all processes have connected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

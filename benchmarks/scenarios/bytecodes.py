@@ -8,8 +8,6 @@ run. `bytecodes.json` records them per Python version, and a test fails if a cou
     make bytecodes                                           records the counts of every installed Python
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -5,8 +5,6 @@ Invariants:
   2. A rate includes the reads that refresh the cache.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container
 from dataclasses import dataclass

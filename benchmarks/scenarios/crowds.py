@@ -1,7 +1,5 @@
 """The commands that unblock the most waiters at once, for `longest_step`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@
 read in that period. The clients and three replicas share this machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

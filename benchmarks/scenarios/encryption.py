@@ -6,8 +6,6 @@ authentication, minus its idle use. OpenSSL's share depends on its version and o
 the machine prefers, so it is also measured separately.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

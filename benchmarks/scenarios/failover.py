@@ -15,8 +15,6 @@ Invariants:
   5. The benchmark fails if raftcoord has lost the last acknowledged write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -7,8 +7,6 @@ Floods go only to listeners that this program has started on loopback. Each floo
 connections, and stops when its measurement ends.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ Invariants:
   2. Go and Python run the same number of operations from the same number of callers, in turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

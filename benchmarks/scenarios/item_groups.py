@@ -5,8 +5,6 @@
 `--against` names a release without groups, whose bytecodes per job are the baseline.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

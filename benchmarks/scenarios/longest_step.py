@@ -13,8 +13,6 @@ Invariants:
   1. The log is not empty when the work starts, because log compaction is part of every snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -6,8 +6,6 @@ a read every 10 ms, whether or not the previous call has returned. Each applicat
 over 100 ms of CPU time on any replica, a p99 under 100 ms and below etcd's, and progress for both.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -6,8 +6,6 @@ another write. Recovery counts from the moment at which the replicas are restart
 their startup and the election.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -13,8 +13,6 @@ Invariants:
      inherits its role.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib

@@ -8,8 +8,6 @@ Invariants:
   2. The client is in the leader's region, even after a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

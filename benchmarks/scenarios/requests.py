@@ -9,8 +9,6 @@ Invariants:
   1. The result is the shortest of several runs, in CPU time, which other processes do not affect.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

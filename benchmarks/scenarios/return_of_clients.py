@@ -9,8 +9,6 @@ All clients share one process, and a handshake costs them as much CPU time as it
 this on an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -6,8 +6,6 @@ Invariants:
      meanwhile, which could skip terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ Invariants:
   3. The run fails if writes are faster than the delay, because the system then syncs in another way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

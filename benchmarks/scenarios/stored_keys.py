@@ -9,8 +9,6 @@ Invariants:
      client has completed a write. Every server must then have all keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ Invariants:
   1. The switch intervals alternate within each round, and the interpreter's interval is restored afterward.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -8,8 +8,6 @@ The replica is real, but its connections are in memory, so that it never waits f
 whole iteration of its event loop, in CPU time. A window is cut short after `TURNS` turns with responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

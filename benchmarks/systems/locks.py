@@ -5,8 +5,6 @@
 has connected, and after each command; or `inf` if a release finds the lock lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -10,8 +10,6 @@ Invariants:
      for etcd, and so shows how much the official Python client costs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

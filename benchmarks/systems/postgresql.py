@@ -7,8 +7,6 @@ Invariants:
      file system.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -6,8 +6,6 @@ Invariants:
   2. Every system gets the same kind of certificate: P-256, self-signed, and shared by its three servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -4,8 +4,6 @@ For such small messages, this costs less per call than generated classes would. 
 etcd, not a Python protobuf library.
 """
 
-from __future__ import annotations
-
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 

@@ -1,7 +1,5 @@
 """RabbitMQ: three nodes on loopback, with a quorum queue, which is replicated with Raft and synced."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

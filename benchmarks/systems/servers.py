@@ -7,8 +7,6 @@ Invariants:
      servers even if the benchmark is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

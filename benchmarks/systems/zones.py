@@ -6,8 +6,6 @@ Invariants:
   2. Clients are in the leader's zone, even after a failover.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

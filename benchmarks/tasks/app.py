@@ -1,7 +1,5 @@
 """The Celery app under test. The `BROKER` environment variable selects its broker and result backend."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

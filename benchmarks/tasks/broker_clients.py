@@ -5,8 +5,6 @@ Invariants:
   2. RabbitMQ acknowledges half a batch at once. A NATS work queue has no cumulative acknowledgment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

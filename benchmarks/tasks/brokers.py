@@ -1,7 +1,5 @@
 """The brokers under comparison, and the Celery processes that use them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

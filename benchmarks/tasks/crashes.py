@@ -9,8 +9,6 @@ Each task records its run in a file. At the end of `python -m benchmarks.tasks.c
 its task. Otherwise the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

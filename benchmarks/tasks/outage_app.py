@@ -1,7 +1,5 @@
 """The Celery app of the outage sweep (`outages.py`). Each workflow's first task ends during an outage."""
 
-from __future__ import annotations
-
 import os
 import time
 import uuid

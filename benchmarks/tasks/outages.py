@@ -5,8 +5,6 @@ begins, and the others have. A caller waits for every workflow from before the o
 anomaly even if a redelivery replaces it with a success.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import random

@@ -6,8 +6,6 @@ Invariants:
   3. The rows for raftcoord's forms of a workload share one measurement of each other system per round.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

@@ -5,8 +5,6 @@ raftcoord syncs each write on two replicas before responding. One Redis syncs on
 syncs each write. `python -m benchmarks.page FILE` writes the saved figures into the manual.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

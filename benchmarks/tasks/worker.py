@@ -6,8 +6,6 @@ Invariants:
   3. A turn fails unless the queue has lost exactly the jobs that its workers have counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

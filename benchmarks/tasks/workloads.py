@@ -5,8 +5,6 @@ Invariants:
   2. A worker acknowledges every job that it has recorded before it returns, so that a turn can be verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

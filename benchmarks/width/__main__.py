@@ -4,8 +4,6 @@ Times are medians, in microseconds per call or job: of the client, and of three 
 `entries` counts log entries, and `x` is the ratio to the first row of the family, or to --against.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

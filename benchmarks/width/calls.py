@@ -1,7 +1,5 @@
 """Rows for single calls: fenced writes, updates, rate limits and barriers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Rows for the command line and the HTTP API. A command's time includes its start."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

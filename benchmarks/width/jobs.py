@@ -1,7 +1,5 @@
 """Rows for queues: each kind of job, each way to consume or end it, and the calls on one group."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping

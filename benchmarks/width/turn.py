@@ -5,8 +5,6 @@ Invariants:
   2. Each turn has its own client and object names, and checks its result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

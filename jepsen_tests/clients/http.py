@@ -15,8 +15,6 @@ Invariants:
      a definite failure, unless a grant could have expired in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

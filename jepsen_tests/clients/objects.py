@@ -1,7 +1,5 @@
 """Adapters that give raftcoord's synchronous, asyncio and Dask-compatible APIs one interface."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Coroutine

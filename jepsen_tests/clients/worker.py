@@ -1,7 +1,5 @@
 """Workers: the sequential callers inside a client process."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

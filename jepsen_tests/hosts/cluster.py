@@ -1,7 +1,5 @@
 """The cluster under test: tracks replicas as they join, leave and move, and queries their status."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -6,8 +6,6 @@ Two kinds of loss are left out, because the manual excludes them ("Durability li
   2. The log and the file `synced` reverting together, which is a rollback; see `nemesis/folders.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ Invariants of `VolatileDisk`:
   2. Creating, renaming or removing a file is visible to the next process only after the directory is synced.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The HTTP gateways of a run: `raftcoord http` processes, each on its own host."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import sys

@@ -3,8 +3,6 @@
 `python -m jepsen_tests.hosts.launcher` consumes its own options and passes the rest to `raftcoord.server`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

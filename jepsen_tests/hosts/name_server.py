@@ -8,8 +8,6 @@ Invariants:
   2. A host's old address stays cached for all of `cache_s` after a move, which is the worst case.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

@@ -9,8 +9,6 @@ Invariants:
   2. A host's rules are replaced as a whole, so no stale rule is left behind.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -6,8 +6,6 @@ Invariants:
   2. `start`, `kill`, `pause` and `resume` may be called in any state, so fault families can be combined.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

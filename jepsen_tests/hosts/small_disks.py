@@ -1,7 +1,5 @@
 """Small per-replica file systems for disk-full faults. Use them only after `enter_namespaces`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -7,8 +7,6 @@ Invariants:
   3. Unavailability proves no violation: if the final read cannot run, the verdict is at best UNKNOWN.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

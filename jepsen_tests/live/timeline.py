@@ -9,8 +9,6 @@ Invariants:
      response to the observer, or a load balancer that hides the replica, does not count.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The nemeses, or fault families, discovered by module name: the `FAMILY` in `kill.py` is "kill"."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from typing import Final

@@ -1,7 +1,5 @@
 """Takes backups under load and during failovers. Each backup is restored and checked after the run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Kills client processes, or pauses them beyond their session TTL. Part of every run with faults."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -4,8 +4,6 @@ The rate is set by restarting the process. Changing it in a running process woul
 monotonic clocks never do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import time

@@ -5,8 +5,6 @@ corrupted. The corrupt replica and the lagging replica start first: they are a q
 writes. They must not elect a leader before the third replica returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

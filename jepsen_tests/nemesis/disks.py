@@ -1,7 +1,5 @@
 """Disk faults: one replica's disk is temporarily full, slow or failing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

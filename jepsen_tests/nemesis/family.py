@@ -1,7 +1,5 @@
 """The definition of a fault family (nemesis), and the context in which its faults run."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random

@@ -4,8 +4,6 @@ The replica fetches missing data from its peers. If it cannot know what it had a
 new member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """Fills the disks of a quorum or of all replicas. The cluster must stall, then resume once space is free."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

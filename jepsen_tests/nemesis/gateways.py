@@ -1,7 +1,5 @@
 """Kills and restarts HTTP gateways. In a run with this family, every second client uses the HTTP API."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

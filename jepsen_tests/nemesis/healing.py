@@ -5,8 +5,6 @@ Invariants:
   2. A write that was acknowledged just before the fault is read back afterwards, whatever the workload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

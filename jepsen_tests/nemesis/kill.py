@@ -1,7 +1,5 @@
 """Kills replicas with SIGKILL and restarts them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The oldest members are removed first. After a few faults, none of the addresses 
 is left, so the clients must have discovered the new replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

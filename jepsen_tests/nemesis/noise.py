@@ -1,7 +1,5 @@
 """A noisy neighbor: one more application keeps a thousand costly calls in flight (guarantee P16)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 All commands are idempotent, so a command that fails because of another fault is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Network partitions and packet loss between replicas. Packets are dropped at the receiver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Pauses replicas with SIGSTOP and resumes them with SIGCONT, sometimes after session TTLs have passed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Power loss: kills replicas and discards their unsynced writes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily

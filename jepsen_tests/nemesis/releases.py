@@ -1,7 +1,5 @@
 """Upgrades a cluster from the previous release to this one and a future one, during membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

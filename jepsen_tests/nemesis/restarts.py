@@ -1,7 +1,5 @@
 """Graceful restarts with SIGTERM and leadership transfer, as in a rolling upgrade."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica

@@ -9,8 +9,6 @@ Invariants:
      that, because their TTLs are shorter, and they are killed and paused. So other clients hold locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

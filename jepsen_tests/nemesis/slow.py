@@ -1,7 +1,5 @@
 """Slow links: low bandwidth, latency and jitter."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import Final

@@ -4,8 +4,6 @@ Revoking a token or its permissions ends its sessions and releases their locks a
 the very next call from another client must find the lock free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The two releases run side by side, and each provides the leader for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -1,7 +1,5 @@
 """Disk wear: replicas crash one at a time and restart with a corrupt log while the others serve."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_tests.hosts.corruption import LOG_CORRUPTIONS

@@ -3,8 +3,6 @@
 Like every run, it ends by restoring the backup and recovering the cluster from one replica.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_tests.nemesis import backups, folders, full, members, upgrades, wear

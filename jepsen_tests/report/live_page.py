@@ -1,7 +1,5 @@
 """The report of a live run, for an operator: one sentence, the decisive calls, and a wall-clock timeline."""
 
-from __future__ import annotations
-
 import html
 import json
 from collections import Counter

@@ -3,8 +3,6 @@
 Each is the `STORE` of a module in this package, and is discovered automatically.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from typing import Final

@@ -1,7 +1,5 @@
 """Adapter for etcd through its JSON gateway. Its runs are expected to be VALID."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -4,8 +4,6 @@
 one JSON line per connection.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import socketserver

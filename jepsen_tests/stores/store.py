@@ -1,7 +1,5 @@
 """The interface for testing another store, and the client adapter built on it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path

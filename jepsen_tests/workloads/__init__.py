@@ -1,7 +1,5 @@
 """The workloads, discovered by module name: the `WORKLOAD` in `register.py` is "register"."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from typing import Final

@@ -4,8 +4,6 @@ Parties in different processes meet through the roll call. Every few seconds, a 
 party and takes its place, which must not open the barrier. The workload also runs the probes of `ready.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -5,8 +5,6 @@ again earlier. Any other claim may have ended at any time, with its session or w
 order the deliveries of an item.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

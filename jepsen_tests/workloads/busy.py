@@ -8,8 +8,6 @@ A stopped keeper resumes after the session has expired, and before the pause end
 the leader refuses, and a keeper that counted them would deceive its holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

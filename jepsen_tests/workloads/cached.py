@@ -5,8 +5,6 @@ completed before the read started, and of every call that completed more than `m
 pause with a read in flight, so that its response is already old when they receive it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import ctypes

@@ -6,8 +6,6 @@ Invariants:
   3. A refused ack is a definite failure, so it does not account for a missing item.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Leader election workload: there is at most one leader at a time, and every client can read it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

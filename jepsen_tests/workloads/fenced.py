@@ -7,8 +7,6 @@ Each round uses new locks and variables. A killed holder keeps its lock for a se
 at every leader change, so frequent failovers could otherwise block the workload for most of a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

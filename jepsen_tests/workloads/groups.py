@@ -10,8 +10,6 @@ delivery; for a dead letter, a reject or a skip; for an item that has vanished, 
 deliveries. Skips and clears do not say which items they hit, so they are confined to one group each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -9,8 +9,6 @@ The checks rely on these facts about sessions:
 A wait that times out cannot be judged on a shared lock; see `ready.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace

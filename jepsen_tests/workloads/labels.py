@@ -1,7 +1,5 @@
 """The part of the queue workload that covers priorities, headers and deduplication windows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 from typing import Any, Final

@@ -5,8 +5,6 @@ of the calls that lie entirely within it. Calls with an unknown outcome are not 
 without a leader, which only slows the refill, so the history gives no lower bound for the rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final

@@ -6,8 +6,6 @@ Together with the real-time order, these must form an acyclic graph. Elle checks
 `external_checkers.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import chain, groupby, islice, pairwise

@@ -6,8 +6,6 @@ can do no harm. But a successful release proves that the holder had the lock thr
 have rejected any of its accesses.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Mixed workload: each step comes from a random other workload, and each workload checks its own calls."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Iterable, Sequence
 from importlib import import_module

@@ -8,8 +8,6 @@ A pipeline that stops with a definite error after some writes is recorded as "ok
 effect. After an "info", `done` is a lower bound.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice

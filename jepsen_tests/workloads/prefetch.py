@@ -3,8 +3,6 @@
 The loop does not report its acknowledgments, so a finished item may or may not be delivered again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -5,8 +5,6 @@ may briefly hold a lock, a permit or an item, or may break a barrier, and the hi
 each probe has an object of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The functions have the names that Jepsen's own tests use, so that other checkers recognize them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final

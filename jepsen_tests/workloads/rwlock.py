@@ -1,7 +1,5 @@
 """Read-write lock workload: `RWLock`, and `MultiLock` with overlapping names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 No item is dequeued before the final read, so the queue records every run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

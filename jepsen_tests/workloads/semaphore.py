@@ -1,7 +1,5 @@
 """Semaphore workload: a semaphore never grants more leases than its limit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

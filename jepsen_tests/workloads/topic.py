@@ -1,7 +1,5 @@
 """Pub/sub workload: a subscriber reads every message once and in order, or is told how many it missed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The workload interface: client operations, and a checker for the history that they produce."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Invariants:
   2. If every member has responded, no further connection is made.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final

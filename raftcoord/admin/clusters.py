@@ -6,8 +6,6 @@ Invariants:
   1. Two replicas with different initial members are never grouped together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias, TypeVar
 

@@ -1,7 +1,5 @@
 """Builds the member list from the replicas' statuses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

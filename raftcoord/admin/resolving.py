@@ -3,8 +3,6 @@
 `getaddrinfo` has no timeout, so each lookup runs in a daemon thread, which its caller can leave behind.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import functools
 import ipaddress

@@ -1,7 +1,5 @@
 """Aggregates replica statuses into the cluster summary that `raftcoord status --json` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -4,8 +4,6 @@ Invariants:
   1. A replica that does not respond is left out without an error.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ Invariants:
      known, and entries that either log has compacted cannot be compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftcoord.backup.offline_reader import OfflineReplica

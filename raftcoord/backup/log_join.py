@@ -10,8 +10,6 @@ Invariants:
   3. Nothing is joined if two runs disagree about an entry, as after an undetected rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import TypeAlias
 

@@ -9,8 +9,6 @@ Invariants:
      last write may be torn, but it was never acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace

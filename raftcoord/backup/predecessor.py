@@ -1,7 +1,5 @@
 """What a restored cluster remembers about its predecessor, to prevent a split brain if that returns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Self

@@ -5,8 +5,6 @@ Invariants:
      one of the two queues.
 """
 
-from __future__ import annotations
-
 from typing import Any, Unpack
 
 from raftcoord import RaftcoordError, ValueTooLarge, aio

@@ -1,7 +1,5 @@
 """Warns if a library has changed an internal name on which a guarantee silently depends."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

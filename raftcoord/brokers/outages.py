@@ -4,8 +4,6 @@ Never pass user code to `keep_trying`. Its raftcoord errors look like an outage,
 for a variable that nothing sets, and it may have side effects.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar

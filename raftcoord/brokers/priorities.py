@@ -1,7 +1,5 @@
 """Maps a message's priority to the priority of a queue item."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.objects.queue.operations import PRIORITY_MAX

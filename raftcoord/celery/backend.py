@@ -8,8 +8,6 @@ Invariants:
      never makes a task fail, and a failure can always be stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

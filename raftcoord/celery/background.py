@@ -10,8 +10,6 @@ Invariants:
   3. A queue holds at most `JOBS_MAX` jobs. Beyond that, the caller waits for a free slot or for shutdown.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextvars
 import queue

@@ -13,8 +13,6 @@ Invariants:
      permission to register does not retry, because each denial is audited and fires an alert.
 """
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Iterator

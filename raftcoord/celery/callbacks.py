@@ -4,8 +4,6 @@ A group subscribes to its members with `then`, as an application does. The subsc
 refers to the group weakly, and so outlives it.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 from weakref import WeakKeyDictionary, WeakMethod

@@ -9,8 +9,6 @@ Invariants:
   2. Chunks that have no reference, because their writer crashed, expire with the same TTL as the others.
 """
 
-from __future__ import annotations
-
 import uuid
 import zlib
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Publishers find a worker's command queue through its binding, and kombu decompre
 message that is too large even when compressed has its body stored in chunks.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 from typing import Final

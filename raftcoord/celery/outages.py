@@ -11,8 +11,6 @@ Invariants:
   4. Nor do Celery's own calls for a task fail because the task has lost a fenced lock and not released it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Replaces Celery's functions where it has no hook."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

@@ -8,8 +8,6 @@ Invariants:
   3. Other publishers get `BrokerFull`, so new work cannot exhaust the reserve.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar

@@ -9,8 +9,6 @@ Invariants:
      binding, so closing one connection does not unbind another.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ Invariants:
   3. An exhausted task is marked as failed without waiting for a pool slot: its runs may have hung them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -10,8 +10,6 @@ Invariants:
   2. Only the task writes its clock. The process or greenlet that enforces the limits only reads it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Names the holders of the locks or the semaphore that a command has timed out on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

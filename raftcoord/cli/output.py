@@ -7,8 +7,6 @@ Invariants:
      `echo_best_effort` or the helpers in `tables.py`, never with `print`.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno

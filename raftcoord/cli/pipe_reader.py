@@ -3,8 +3,6 @@
 Only a pipe reveals this. Output to a file or a terminal counts as read immediately.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Serializes the values of a `put_many`, and stops at the first value that exceeds a limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import Any, Final
 

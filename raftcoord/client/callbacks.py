@@ -1,7 +1,5 @@
 """Helpers for user callbacks, such as `on_lost`, and for done callbacks of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Resolves session ids to client names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

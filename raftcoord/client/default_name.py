@@ -6,8 +6,6 @@ Invariants:
   2. A name has no slash, because applications use it as one segment of an object name or a file path.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Creates the event loop of the synchronous API: uvloop, except on Windows."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

@@ -1,7 +1,5 @@
 """The client's record of one grant. `holdings.py` keeps the records of a handle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -8,8 +8,6 @@ Invariants:
   2. Clients in a `with` block, and clients that raftcoord creates for itself, are not counted.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from types import FrameType

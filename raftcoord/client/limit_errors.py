@@ -4,8 +4,6 @@ The state machine's own texts are replicated state, so they never change (`proto
 `tests/unit/client/test_limit_errors.py` compares the numbers here with the state machine's constants.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _DETAILS: Final = {

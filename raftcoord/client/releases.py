@@ -7,8 +7,6 @@ Methods are recorded by qualified name, which is also the name of their coroutin
 nothing per call, and survives decorators such as `owned_by_caller` that run the method in another coroutine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 

@@ -4,8 +4,6 @@ They correspond to etcd's serializable reads, and are meant for operators and th
 rely on linearizable reads. On the wire, the request is named `look`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs user code, such as callbacks and log handlers, in order and away from the loop thread."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -10,8 +10,6 @@ Invariants:
      the voter's restart, and a voter cannot tell whether its acknowledgments arrive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Formats schedules for display: their timing, their target queue, and what blocks them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple

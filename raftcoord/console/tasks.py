@@ -4,8 +4,6 @@ Invariants:
   1. Items are untrusted: only JSON is parsed, and anything unexpected is not a task.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Selects and labels the busiest tokens and clients and the largest prefixes, for `top` and the web UI."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ Invariants:
   4. The page loads no external resources, runs only its own scripts, and cannot be framed.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

@@ -1,7 +1,5 @@
 """The replacement for `distributed.Event`."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from raftcoord import aio

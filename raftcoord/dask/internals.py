@@ -1,7 +1,5 @@
 """The private names of Dask that this package uses. A name that Dask has changed logs `library_changed`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.brokers.internals import check_names

@@ -14,8 +14,6 @@ Invariants:
      others it counts as a handle, because 0.9.x also stored it when a long-lived scheduler restarted.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from typing import Final

@@ -6,8 +6,6 @@ Invariants:
   2. Each part starts with all three replicas running.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

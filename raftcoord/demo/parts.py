@@ -1,7 +1,5 @@
 """The parts of the demo, each with its setup, the point at which the leader is killed, and a result check."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Measures failover time as the longest latency of a continuously writing client."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final, Self

@@ -3,8 +3,6 @@
 Each takes its worker's number, from 1 to 10, and returns a result.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

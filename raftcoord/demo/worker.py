@@ -1,7 +1,5 @@
 """A demo worker process: waits at a gate, then runs a task from `tasks.py`."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import time

@@ -7,8 +7,6 @@ Invariants:
   1. A counter is checked and changed atomically, so concurrent workers cannot take it past its bound.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -46,7 +44,7 @@ class ResultBackend(results.ResultBackend):
         options: passed to Dramatiq's `ResultBackend`, such as `encoder`.
     """
 
-    def __init__(self, broker: Broker, **options: Any) -> None:
+    def __init__(self, broker: "Broker", **options: Any) -> None:
         super().__init__(**options)
         self._broker = broker
 
@@ -67,7 +65,7 @@ class ResultBackend(results.ResultBackend):
 class RateLimiterBackend(rate_limits.RateLimiterBackend):
     """Stores the state of Dramatiq's rate limiters, barriers and group callbacks. Times are milliseconds."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: "Broker") -> None:
         self._broker = broker
 
     def add(self, key: str, value: int, ttl: int) -> bool:

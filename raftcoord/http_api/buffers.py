@@ -9,8 +9,6 @@ Invariants:
   5. Unfinished headers, whose sender is not authenticated yet, get at most a quarter of the request budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, TypeAlias
 

@@ -6,8 +6,6 @@ Invariants:
   3. Once the gateway is draining, every wait ends immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Decodes the parts of a request: the JSON body, the query string and the idempotency key."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ Invariants:
   2. Every response has a `Content-Length`. A response to HEAD has no body.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from email.utils import formatdate

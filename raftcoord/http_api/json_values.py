@@ -5,8 +5,6 @@ Invariants:
   2. It is encoded at once, because as Python objects a page of values can be 100 times as large.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any, Final
 

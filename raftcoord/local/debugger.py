@@ -5,8 +5,6 @@ waits for the editor to attach. A process that calls exec waits indefinitely, be
 to attach to it again.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager, nullcontext
 

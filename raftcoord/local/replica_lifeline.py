@@ -3,8 +3,6 @@
 `windows_lifeline.py` has the same class for Windows.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A minimal TOML writer for generated configuration files. The standard library can only read TOML."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

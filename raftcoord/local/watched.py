@@ -6,8 +6,6 @@ instead, it could be killed before doing so, and the command would be orphaned.
 This script imports only the standard library, because it runs before every command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

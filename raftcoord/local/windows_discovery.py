@@ -1,7 +1,5 @@
 """What `shared_cluster.py` needs from Windows: a private directory, and the ancestors of a process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -11,8 +11,6 @@ Invariants:
      marker is removed last. So a marker that no process has open proves that its directory was abandoned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import msvcrt
 import os

@@ -4,8 +4,6 @@ Invariants:
   1. When the time is up, every replica restores the previous authentication mode at the same log entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

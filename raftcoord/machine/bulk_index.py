@@ -10,8 +10,6 @@ Invariants:
      unfinished build must not form a reference cycle with its table.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator
 from itertools import groupby

@@ -5,8 +5,6 @@ Invariants:
      affects nothing in its snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 

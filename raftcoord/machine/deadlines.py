@@ -8,8 +8,6 @@ Invariants:
   4. Each entry is in the lane of its prefix, and `_heads` has the first entry of every lane.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Protocol, TypeAlias

@@ -8,8 +8,6 @@ Invariants:
   4. The next step follows from the deadlines, so snapshots need no cursor.
 """
 
-from __future__ import annotations
-
 import heapq
 from itertools import islice
 

@@ -4,8 +4,6 @@ Large collections keep their values in short parts that are immutable or copy-on
 therefore costs one reference per part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias

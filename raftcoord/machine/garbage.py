@@ -10,8 +10,6 @@ Invariants:
   3. Every applied batch runs a step, so memory is freed faster when clients write faster.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sized
 from typing import Any, Final

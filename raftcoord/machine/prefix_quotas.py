@@ -13,8 +13,6 @@ Invariants:
      changing them needs a new cluster version.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from itertools import islice

@@ -10,8 +10,6 @@ Invariants:
      other tokens use.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

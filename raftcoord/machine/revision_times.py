@@ -8,8 +8,6 @@ Invariants:
   2. There are at most `SAMPLES_MAX` samples.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from typing import Any, Final

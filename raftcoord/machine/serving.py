@@ -15,8 +15,6 @@ Invariants:
   4. Snapshots store the deferred objects in the order of their turns, so every replica resumes alike.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import repeat

@@ -13,8 +13,6 @@ Invariants:
      cost of each result's payload and loan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol, TypeAlias
 

@@ -14,8 +14,6 @@ Invariants:
      small. This relies on the caller to allocate an object per key, because only that triggers a collection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice

@@ -13,8 +13,6 @@ Invariants:
      snapshot. Future formats keep this prefix, and are written only when the cluster version allows.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Generator, Iterable, Iterator
 from typing import Annotated, Any, Final, Protocol, TypeAlias

@@ -15,8 +15,6 @@ Invariants:
      backlog, and are checked against the table afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final, TypeVar

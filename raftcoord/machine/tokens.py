@@ -8,8 +8,6 @@ Invariants:
   3. Rotating a token's secret ends no session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -9,8 +9,6 @@ Invariants:
   3. An object without a TTL has the same snapshot fields as before cluster version 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 

@@ -1,7 +1,5 @@
 """Wait queues: the blocked calls on one object, in log order."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final, Protocol, TypeAlias

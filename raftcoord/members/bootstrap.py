@@ -21,8 +21,6 @@ Invariants:
      A refused request is forgotten, or it could create a cluster days later.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

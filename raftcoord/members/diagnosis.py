@@ -5,8 +5,6 @@ Invariants:
   2. A fact that cannot be read stays unset, and no action is taken on a guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

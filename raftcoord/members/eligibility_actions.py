@@ -4,8 +4,6 @@ Invariants:
   1. A decision that must outlive the process is durable before the replica acts on it or reports it.
 """
 
-from __future__ import annotations
-
 import logging
 
 from raftcoord.members.peer_hello import PeerRejected

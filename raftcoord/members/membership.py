@@ -15,8 +15,6 @@ Invariants:
   4. A membership request takes effect once, however late a retry arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, Literal, TypeAlias
 

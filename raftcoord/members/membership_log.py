@@ -8,8 +8,6 @@ Invariants:
   3. A replica is told of its removal only once the removal is committed. Until then it may still be needed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

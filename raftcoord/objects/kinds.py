@@ -1,7 +1,5 @@
 """The registry of object kinds. To add a kind, create a package next to this file and list it here."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.machine.object_kind import ObjectKind

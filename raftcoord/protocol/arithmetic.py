@@ -5,8 +5,6 @@ Invariants:
   2. Deterministic: this is a replicated rule, so no result depends on the CPU or on the release.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

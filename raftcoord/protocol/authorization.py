@@ -3,8 +3,6 @@
 All of them are idempotent, because an operator whose connection breaks before the response will retry.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Cluster-wide leader operations: bootstrap, upgrades, corruption checks, backup records and the epoch."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Final
 
 from msgspec import Meta

@@ -4,8 +4,6 @@ A restored cluster may have the original's addresses, names and data, and it kee
 check. Only the identities of its initial members (`founders`) differ.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 

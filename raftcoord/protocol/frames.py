@@ -8,8 +8,6 @@ Invariants:
      untrusted input must bound its size or its number of parts (`PartCounter`).
 """
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Callable, Sized

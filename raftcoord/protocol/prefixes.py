@@ -3,8 +3,6 @@
 Each prefix has a key that cannot collide with a packed object name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from itertools import repeat

@@ -8,8 +8,6 @@ A prefix quota has the same states. Its limit is in the log, so the state machin
 with the limit (`machine/prefix_quotas.py`).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final, NamedTuple
 

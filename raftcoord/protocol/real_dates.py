@@ -3,8 +3,6 @@
 Use them in any table or constant: a replacement that is captured at import outlives the test.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Any, Final
 

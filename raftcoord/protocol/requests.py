@@ -14,8 +14,6 @@ Invariants:
      small or has few parts.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, Union, get_args

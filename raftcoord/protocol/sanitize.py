@@ -8,8 +8,6 @@ Invariants:
   2. An error never reveals a token, or most of one, whatever text surrounds it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

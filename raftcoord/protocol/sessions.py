@@ -1,7 +1,5 @@
 """Operations that manage client sessions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 
 from msgspec import Meta

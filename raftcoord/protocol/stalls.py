@@ -7,8 +7,6 @@ Invariants:
   3. The rule is only for reports. No replicated result depends on it, so it needs no cluster version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ Invariants:
   2. A seal does not open with a different cluster secret or under a different token name.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools

@@ -1,7 +1,5 @@
 """The response to the `usage` request: the busiest tokens and clients, and the largest prefixes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

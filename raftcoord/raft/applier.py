@@ -8,8 +8,6 @@ Invariants:
   4. An entry of an unknown kind stops the replica. A newer release wrote it, and skipping it would diverge.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

@@ -18,8 +18,6 @@ Invariants:
      store (thesis, 5.1.2). The numbers of entries and commands still bound the replay time after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -12,8 +12,6 @@ Invariants:
      would stall every client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

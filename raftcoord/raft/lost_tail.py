@@ -9,8 +9,6 @@ Invariants:
      and no batch is appended that could pass for a lost batch. After a crash, the steps are repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 

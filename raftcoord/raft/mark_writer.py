@@ -10,8 +10,6 @@ Invariants:
   2. A replica that cannot write the mark stops. It would otherwise widen the window indefinitely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final

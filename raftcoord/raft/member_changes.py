@@ -16,8 +16,6 @@ Invariants:
      leaves it to an operator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -21,8 +21,6 @@ Invariants:
   5. A leader that is heard at its usual interval causes no work here, and no further message.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -6,8 +6,6 @@ Invariants:
   1. The leader gets the latest report of each connected follower, even after a leader change or a reconnect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from raftcoord.peers import messages as m

@@ -10,8 +10,6 @@ Invariants:
   3. A replica that restarts daily is still scrubbed: the first round does not wait a full day.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ Invariants:
      different snapshot, or none.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import ExitStack
 from typing import Final

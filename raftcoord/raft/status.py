@@ -1,7 +1,5 @@
 """Collects the `EngineStatus` that operators see, from the engine's components. It changes nothing."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from raftcoord.members.membership import name_of

@@ -1,7 +1,5 @@
 """A low-overhead histogram for latencies and sizes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

@@ -30,8 +30,6 @@ Invariants:
      fast as invariant 6 admits that host, and clients of all hosts would time out in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """Load shedding: which connections to drop when there are too many, and a cache for expensive pages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Invariants:
   1. In any `WINDOW_S`, each message is logged at most once, and at most `TEXTS_MAX` messages are logged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -8,8 +8,6 @@ Invariants:
   2. While that lookup is in flight, or if it fails, the host has the addresses that it last resolved to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable

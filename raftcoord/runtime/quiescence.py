@@ -5,8 +5,6 @@ busy. The simulation checks this at the end of each run, and any test may too. W
 would stay forever: a leak, an unanswered call or a stray timer.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

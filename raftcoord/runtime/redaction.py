@@ -1,7 +1,5 @@
 """Formats exceptions for logs without leaking the user data that their messages may contain."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import traceback

@@ -1,7 +1,5 @@
 """Random numbers for election jitter, backoff and identities."""
 
-from __future__ import annotations
-
 import random
 import secrets
 from typing import Final, Protocol

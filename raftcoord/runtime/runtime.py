@@ -1,7 +1,5 @@
 """Bundles a replica's clock, randomness, network and disk for dependency injection."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftcoord.runtime.clock import Clock, MonotonicClock

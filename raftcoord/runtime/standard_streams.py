@@ -4,8 +4,6 @@ The next file or socket would get the descriptor of a closed stream. Stray outpu
 `subprocess` would replace it in a child, and libuv would abort the process when it closes the descriptor.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -5,8 +5,6 @@ document the contract, and the Windows functions document only what differs. `.c
 against both.
 """
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "win32":

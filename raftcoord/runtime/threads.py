@@ -4,8 +4,6 @@ Python shuts down every `ThreadPoolExecutor` when the main thread ends, although
 handlers still run, and may use a client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import threading

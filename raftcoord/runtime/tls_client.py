@@ -1,7 +1,5 @@
 """TLS for a client that has certificate files: its context, and why a certificate was rejected."""
 
-from __future__ import annotations
-
 import functools
 import ssl
 from typing import Final

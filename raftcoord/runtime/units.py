@@ -3,8 +3,6 @@
 A bare number has the unit in the setting's name: `segment_bytes`, `heartbeat_ms`, `verify_every_s`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

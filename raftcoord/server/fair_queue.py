@@ -15,8 +15,6 @@ Invariants:
   5. Serving a newcomer makes later newcomers start higher, so a stream of new clients starves no client.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Hashable

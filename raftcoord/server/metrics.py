@@ -3,8 +3,6 @@
 `server/ops/prometheus.py` and the status request name and format the values when they read them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any, Final
 

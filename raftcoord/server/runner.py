@@ -8,8 +8,6 @@ Invariants:
   3. A waiting replica serves no sessions, but still responds to status requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

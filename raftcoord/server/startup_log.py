@@ -4,8 +4,6 @@ Bootstrap is reported too, because replicas that all lost their data directories
 So is a memory limit below the minimum, because an OOM kill leaves nothing in the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

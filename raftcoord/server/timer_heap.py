@@ -12,8 +12,6 @@ Invariants:
   4. An exception loses no item: the items that were being handled are checked again after a backoff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

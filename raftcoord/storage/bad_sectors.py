@@ -7,8 +7,6 @@ Invariants:
      is briefly unavailable. That is an I/O error, not corruption.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -24,8 +24,6 @@ These cases cannot be detected:
   - a copy made while the replica was the only member, until a later member reaches it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

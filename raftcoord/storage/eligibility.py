@@ -15,8 +15,6 @@ Invariants:
      only predicts whether the other replicas can complete them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum, Flag, auto
 from shlex import quote

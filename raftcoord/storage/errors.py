@@ -1,7 +1,5 @@
 """Fatal storage errors, with advice for the operator."""
 
-from __future__ import annotations
-
 import errno
 from typing import ClassVar, NamedTuple
 

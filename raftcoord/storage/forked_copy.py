@@ -13,8 +13,6 @@ Invariants:
   4. No replica starts from a copy.
 """
 
-from __future__ import annotations
-
 import errno
 import zlib
 from contextlib import closing, suppress

@@ -5,8 +5,6 @@ Invariants:
      the new contents.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import zlib

@@ -8,8 +8,6 @@ Invariants:
   2. Each reserve has one purpose: a snapshot cannot use the journal's reserve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

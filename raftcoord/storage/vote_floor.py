@@ -7,8 +7,6 @@ r3, whose log ends at 8, and entry 9 would be lost. So r2 compares candidates wi
 The floor is stored in the file `promise` until the log has reached it again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """The loop thread's default executor, which runs `asyncio.to_thread` for the coroutines of `Client.run`."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections import deque

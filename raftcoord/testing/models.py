@@ -15,8 +15,6 @@ Invariants:
      reveal, so that equivalent orders lead to the same state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias

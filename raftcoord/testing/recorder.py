@@ -6,8 +6,6 @@ Invariants:
      contains every write that a completed read can have seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

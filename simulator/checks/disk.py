@@ -9,8 +9,6 @@ Checked invariants:
   4. `raftcoord recover` finds every entry that a replica had synced, or reports a defect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -14,8 +14,6 @@ A requeued dead letter or a rescheduled item joins its group again, so the check
 first such call. The reference model checks the rest.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Checked invariants:
   3. Grants respect mutual exclusion: see `mutual_exclusion.py`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.protocol.errors import Rejected, ValueTooLarge

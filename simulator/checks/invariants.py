@@ -5,8 +5,6 @@ Each `Violation` names one of them. The simulator prints its description, and th
 *Fair clocks* means that no replica's clock runs faster than any client's clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 INVARIANTS: Final[dict[str, str]] = {

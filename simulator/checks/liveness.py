@@ -20,8 +20,6 @@ Checked invariants:
  12. The leader releases a deferred watch in the turn that changes its variable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ Checked invariants:
   1. Once a client has acquired the lock, no other client believes that it still holds the lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, Final

@@ -7,8 +7,6 @@ Checked invariants:
   2. The recovered entries are consecutive entries of a log that existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import pairwise

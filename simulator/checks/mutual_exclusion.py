@@ -14,8 +14,6 @@ Checked invariants:
      different object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from operator import attrgetter

@@ -16,8 +16,6 @@ Checked invariants:
   2. As an exception, `acquire` returns False once an outage has outlasted its grace period or its session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Container

@@ -11,8 +11,6 @@ Checked invariants:
      therefore a linearization of the history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from typing import Any, Final
 

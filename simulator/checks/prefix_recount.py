@@ -1,7 +1,5 @@
 """Recounts the bytes under each top-level prefix with a full scan, to check the state machine's sums."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final

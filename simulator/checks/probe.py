@@ -3,8 +3,6 @@
 The probes that the chaos fixture needs too are in `raftcoord/testing/raft_checks/probe.py`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Any

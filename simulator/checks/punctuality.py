@@ -12,8 +12,6 @@ Checked invariants:
   4. Every run that becomes due after that has an item, wherever the clocks have been meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

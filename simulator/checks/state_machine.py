@@ -7,8 +7,6 @@ Checked invariants:
   4. The store's byte count is exact, and so is the byte count of each prefix.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from typing import Any, Final

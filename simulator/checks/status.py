@@ -7,8 +7,6 @@ Checked invariants:
   4. The metrics agree with the status, and counters never decrease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Any, Final

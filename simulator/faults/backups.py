@@ -8,8 +8,6 @@ Checked invariants:
   4. Topic messages keep their offsets, even across two restores.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial

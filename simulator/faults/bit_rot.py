@@ -1,7 +1,5 @@
 """The places on a disk that damage can hit, and the smallest damage: a flipped bit or a bad sector."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterable

@@ -9,8 +9,6 @@ Options:
                 quorum can spare for that long, then damage the disk and crash the rest for `last_ms`.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict, deque
 from functools import partial

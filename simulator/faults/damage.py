@@ -4,8 +4,6 @@
 and does not ask whether a replica can survive it. `hides_recent_writes` is the one exclusion of the manual.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

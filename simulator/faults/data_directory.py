@@ -10,8 +10,6 @@ Invariants:
   2. A twin runs only in scenarios without other faults, so the original replica is responsive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING

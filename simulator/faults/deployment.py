@@ -8,8 +8,6 @@ Checked invariants:
   3. After `init` or a single restore, all peers become voters without an operator, and grant a lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial

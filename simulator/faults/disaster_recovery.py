@@ -10,8 +10,6 @@ Checked invariants:
   2. No lock has two holders, in runs in which the old replicas can always reach the new cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

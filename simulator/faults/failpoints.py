@@ -1,7 +1,5 @@
 """Named disk operations at which a fault can strike, for `HostDisk.arm`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # Interesting points for a crash: name -> (disk operation, path pattern).

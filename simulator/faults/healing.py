@@ -10,8 +10,6 @@ Checked invariants:
   3. Until then, `raftcoord recover` finds every entry that the replica had synced, or reports a defect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

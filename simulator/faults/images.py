@@ -1,7 +1,5 @@
 """Reads facts from an image of a simulated disk, for the fault injectors and their checks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -6,8 +6,6 @@ Checked invariants:
   1. The replica serves again, without its old sessions, and with larger fencing tokens than ever before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Final

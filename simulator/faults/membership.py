@@ -10,8 +10,6 @@ Invariants:
   3. One initial host always stays, so that clients that know only the initial addresses find the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias

@@ -8,8 +8,6 @@ attacks:
 - impersonate a replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

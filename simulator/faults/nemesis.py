@@ -7,8 +7,6 @@ Invariants:
      was set, and a `break_call` that is still waiting for its message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -10,8 +10,6 @@ Other faults delay whole messages. This one makes followers see a large message 
 With the option `alone`, the target also loses its most up-to-date follower, so its quorum needs the other.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftcoord.testing.raft_checks.probe import EngineView

@@ -13,8 +13,6 @@ A module has three parts, combined in its `KIND` (see `kind.py`):
      checker. If calls acquire something, `grants` defines which grants exclude each other.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

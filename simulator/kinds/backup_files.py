@@ -5,8 +5,6 @@ Checked invariants:
   2. It can be restored.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final

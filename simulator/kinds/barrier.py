@@ -1,7 +1,5 @@
 """Model, workload and history check for barriers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final

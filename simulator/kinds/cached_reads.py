@@ -10,8 +10,6 @@ Checked invariants:
      outcome. The exception is an increment that was sent in an earlier session, and may arrive at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 

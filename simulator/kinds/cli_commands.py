@@ -7,8 +7,6 @@ Checked invariants:
   2. No command reports that replicas differ, or lists an object twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Checked invariants:
   1. A subscriber receives each publisher's messages in order and without duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

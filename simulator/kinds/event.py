@@ -1,7 +1,5 @@
 """Model, workload and history check for events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

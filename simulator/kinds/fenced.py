@@ -6,8 +6,6 @@ Checked invariants:
   1. The final list contains the value of every block that ended normally.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Model and workload for countdown latches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 names the locks of a `MultiLock` by joining them with "+".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Checked invariants:
   1. A caller that has lost the outer lock does not acquire the inner lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -8,8 +8,6 @@ Checked invariants:
   2. That prefix includes every call that `Pipeline.done` counted, and all calls if the block ended normally.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

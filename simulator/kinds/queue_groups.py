@@ -5,8 +5,6 @@ when a batch has used up its budget of admissions. A timer admits them, and so d
 items.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftcoord.objects.queue.operations import GroupStep, SkipStep

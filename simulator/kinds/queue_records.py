@@ -1,7 +1,5 @@
 """The data of the queue model. Its rules are in `queue_model.py`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Other clients must be unaffected. Only the scenario "guests" uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Only the scenario `reserve_writes` uses it. The model checks which writes the st
 results. This module checks that a write that is sent again takes effect once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

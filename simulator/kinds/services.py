@@ -9,8 +9,6 @@ Checked invariants:
   3. If a provider outlives its session, its address is soon registered again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 Only directed scenarios, such as `stale_read_ages`, use it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord import aio

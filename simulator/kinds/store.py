@@ -1,7 +1,5 @@
 """Model and workload for operations on several objects: listings, prefix watches and transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 The calls are recorded like asyncio calls, and checked in the same history.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

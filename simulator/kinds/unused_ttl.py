@@ -3,8 +3,6 @@
 Only the scenario `unused_objects` makes these calls. The model checks when each object is deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Model, workload and history check for variables, including TTLs and ephemeral variables."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Reference model of the leader's cluster-wide operations, which concern no object."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, NoteBackup, RaiseVersion

@@ -9,8 +9,6 @@ Checked invariants:
   3. No command gets a negative result, or removes items, while a waiter on its object could be served.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.machine import Applied

@@ -4,8 +4,6 @@ The model does not prescribe the order in which the store checks its limits, onl
 The store may reject a command only in that case, and no accepted command may exceed a limit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final

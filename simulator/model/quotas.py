@@ -1,7 +1,5 @@
 """Reference model of prefix quotas. The model does not track sizes, so it gets them from a recount."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

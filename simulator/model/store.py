@@ -11,8 +11,6 @@ Invariants:
   1. The readable state of an object is an immutable value, which later commands do not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Reference model of token operations: which principals may open a session, and which sessions end."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.protocol.authorization import (

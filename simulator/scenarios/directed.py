@@ -3,8 +3,6 @@
 Each has a small workload and one pattern of faults with tuned timing, which the seed varies slightly.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final

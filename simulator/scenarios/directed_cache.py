@@ -1,7 +1,5 @@
 """The directed scenario for reads with `max_age`. `directed.py` registers it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.testing.world.scheduler import seeded_rng

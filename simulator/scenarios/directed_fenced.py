@@ -1,7 +1,5 @@
 """The directed scenario for fenced locks. `directed.py` registers it."""
 
-from __future__ import annotations
-
 from raftcoord.testing.world.scheduler import seeded_rng
 from simulator.kinds.fenced import BLOCKS, WRITE_STYLES
 from simulator.scenarios.directed_clients import QUICK

@@ -3,8 +3,6 @@
 Sizes are in election timeouts of transfer time, and the size thresholds are lowered to match.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The directed scenario for pipelines. `directed.py` registers it."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftcoord.testing.world.scheduler import seeded_rng

@@ -1,7 +1,5 @@
 """The directed scenarios for queue features and crowds. `directed.py` registers them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The directed scenarios for a store or prefix that crosses its quota often. `directed.py` registers them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Final

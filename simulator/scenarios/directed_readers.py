@@ -1,7 +1,5 @@
 """Directed scenarios for follower reads, watches and stale reads. `directed.py` registers them."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Directed scenarios for bootstrap, new leaders and new connections. `directed.py` registers them."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftcoord.testing.world.scheduler import seeded_rng

@@ -1,7 +1,5 @@
 """Directed scenarios for schedules and delays, which `checks/punctuality.py` compares with the true time."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Disk damage: its random options, and scenarios in which it hits the only other holder of a write."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

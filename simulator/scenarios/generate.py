@@ -4,8 +4,6 @@ Each seed disables many kinds of calls and faults ("swarm testing", Groce et al.
 few features explores their corner cases more deeply than a run with a little of everything.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Invariants:
   2. The original values are restored after a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from types import ModuleType

@@ -3,8 +3,6 @@
 Each addition has its own random stream, as in `rare_cases.py`. `always=True` ignores the share.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

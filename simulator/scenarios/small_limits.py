@@ -3,8 +3,6 @@
 Each limit has its own random stream, so adding a limit changes only the seeds that draw it.
 """
 
-from __future__ import annotations
-
 import random
 
 from raftcoord.testing.world.scheduler import seeded_rng

@@ -4,8 +4,6 @@ Building a report takes longer than the search, and `test_failures.py` covers re
 or `--raftcoord-seeds`, these tests run as a user's tests would.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

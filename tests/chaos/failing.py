@@ -1,7 +1,5 @@
 """Tests, most of them deliberately failing, that are run by `test_failures.py`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

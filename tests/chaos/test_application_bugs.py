@@ -3,8 +3,6 @@
 A test marked with `finds` must fail in one of its runs. pytest reports it as an expected failure.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Side effects go to an ordinary list, mock or SQLite file.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 import uuid

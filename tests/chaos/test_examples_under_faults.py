@@ -1,7 +1,5 @@
 """Runs the tutorials, the examples and the guides' patterns under fault injection."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

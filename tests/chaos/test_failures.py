@@ -1,7 +1,5 @@
 """The pytest report for a test that fails under a seed. The failing tests are in `failing.py`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

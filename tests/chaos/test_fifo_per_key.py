@@ -1,7 +1,5 @@
 """Queue groups keep each key in order under faults, and plausible alternatives do not."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Standard library calls are simulated, and those that cannot be simulated are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

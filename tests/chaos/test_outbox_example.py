@@ -1,7 +1,5 @@
 """`examples/outbox.py` ships each committed order once under faults, and its broken variants do not."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Under any fault, a prefix of a pipeline's writes takes effect once and in order, and `done` is right."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -1,7 +1,5 @@
 """How `run` ends: the last call of `until`, restarts, crash loops and deadlocks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

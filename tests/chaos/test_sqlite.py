@@ -1,7 +1,5 @@
 """SQLite under fault injection: commits are injection points, and locks behave as between real processes."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The reads of subscriptions and watches are injection points, and pushed messages survive faults."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

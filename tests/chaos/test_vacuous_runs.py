@@ -1,7 +1,5 @@
 """A chaos test that has tested nothing fails or warns. The tests in question are in `vacuous.py`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that would pass without testing anything. They are run by `test_vacuous_runs.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 There is no node, so pods are admitted and claims are bound, but no container runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ simulates StatefulSet update order, volume claims, probes, and the commands that
 as root in a sandbox (`systemd_sandbox.py`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 `make test-kubernetes` installs the programs and runs these tests.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

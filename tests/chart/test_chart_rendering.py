@@ -1,7 +1,5 @@
 """What the Helm chart renders for its values. Needs helm-python-sdk, so it runs as part of `make package`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

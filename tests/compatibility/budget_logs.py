@@ -7,8 +7,6 @@ Invariants:
   2. A log goes on until no work is left over.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable

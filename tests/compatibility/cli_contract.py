@@ -1,7 +1,5 @@
 """The exit codes and JSON keys of the CLI of the imported raftcoord, which may be any release."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The patterns rely on the layout that gofmt and Prettier produce. Parameter names are left out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

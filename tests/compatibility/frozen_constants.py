@@ -4,8 +4,6 @@ Budgets, limits and sizes look like tuning constants, but every replica must use
 recorded, because a constant that no result depends on is the exception.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import importlib

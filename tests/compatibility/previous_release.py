@@ -7,8 +7,6 @@ machine cannot run. The exit code is 1 if `accepted.toml` lacks a difference.
 The CLI's golden file is compared line by line, so that one accepted difference hides no other.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import json

@@ -1,7 +1,5 @@
 """Describes the stable interfaces of the imported raftcoord, which may be any release, as flat facts."""
 
-from __future__ import annotations
-
 import enum
 import importlib
 import inspect

@@ -4,8 +4,6 @@ A task queue pickles such an error as a result. Unlike an error from a construct
 is not exported, and attributes that the call has set. A release omits the calls that it lacks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

@@ -12,8 +12,6 @@ Invariants:
   4. `interfaces` has the interfaces of the latest release only. Each of its records is whole.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import re

@@ -4,8 +4,6 @@ These are its requests, metadata files, choices of settings, metric labels and s
 a running cluster, so a name counts only if it is really in use.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import tempfile

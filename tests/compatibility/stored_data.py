@@ -3,8 +3,6 @@
 `test_released_data.py` opens it with the current code. A release omits the parts that it lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import pickle

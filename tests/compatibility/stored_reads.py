@@ -4,8 +4,6 @@ An operation's declared result type can omit fields that the replica appends, so
 Values are left out: a read is not replicated, so a later release may correct its result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

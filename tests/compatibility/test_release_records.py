@@ -1,7 +1,5 @@
 """A release is stored as its differences from the previous release, and is read back whole."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

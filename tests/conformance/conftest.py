@@ -1,7 +1,5 @@
 """Three replicas, two gateways, and a driver for each language, shared by the tests of this directory."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import uuid

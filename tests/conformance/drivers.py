@@ -1,7 +1,5 @@
 """Builds and controls the drivers. README.md describes their protocol."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -3,8 +3,6 @@
 Like HAProxy with its defaults, it does not tell the gateway when a caller disconnects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

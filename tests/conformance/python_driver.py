@@ -1,7 +1,5 @@
 """The driver of the Python client. README.md describes the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The Go, TypeScript and Python clients keep the same guarantees together, also through faults."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

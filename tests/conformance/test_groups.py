@@ -1,7 +1,5 @@
 """Workers in every language, and of the previous release, share a grouped queue through leader kills."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

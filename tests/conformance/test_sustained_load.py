@@ -1,7 +1,5 @@
 """The Go and TypeScript clients under the load and the faults of a real service, and across releases."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

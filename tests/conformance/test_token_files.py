@@ -1,7 +1,5 @@
 """The Python client agrees with the token file samples that the Go and TypeScript clients are tested with."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

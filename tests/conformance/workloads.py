@@ -1,7 +1,5 @@
 """The workloads of the conformance suite, and their checkers. A checker returns the violations it finds."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A test shares no container, volume, network or image with a Compose project of t
 project and its image get a random name. An override file holds every other difference from the guide.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The tests share one Compose project. Each leaves three running replicas, so any test can also run alone.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

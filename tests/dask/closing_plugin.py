@@ -1,7 +1,5 @@
 """A planted bug that the life-cycle suite must catch. Workers import it from here."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcoord.dask import RaftcoordPlugin

@@ -1,7 +1,5 @@
 """Fixtures for the `raftcoord.dask` tests: real Dask worker processes and three raftcoord replicas."""
 
-from __future__ import annotations
-
 import gc
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers that start real Dask clusters, run asynchronous clients and kill workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

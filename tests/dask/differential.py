@@ -5,8 +5,6 @@ manual's table. After such a difference the two states may disagree, so the rest
 The command also runs `differential_runs.py`, with as many programs.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import dataclasses

@@ -4,8 +4,6 @@ Each setup that the manual recommends is compared with the plain Dask deployment
 The programs avoid the accepted differences of `differential.py`, so every outcome must be equal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

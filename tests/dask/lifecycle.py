@@ -6,8 +6,6 @@ hold locks and wait. A seed chooses the events, the affected workers and the que
 raftcoord must keep every invariant, except those in `EXCUSED` when Dask breaks them in the same step.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import logging

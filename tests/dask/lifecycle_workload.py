@@ -3,8 +3,6 @@
 Tasks report through files, because Dask discards the result of a task that it has cancelled or moved.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import time

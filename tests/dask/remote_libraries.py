@@ -5,8 +5,6 @@
 Neither call is given a lock. During each, the raftcoord leader and the lock holder are killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -6,8 +6,6 @@ As in Jupyter, a cell's output is what it prints, followed by the value of its l
 run as threads here, which start faster; `test_tutorial.py` runs the same examples on processes.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import io

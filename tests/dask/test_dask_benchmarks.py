@@ -1,7 +1,5 @@
 """The Dask benchmarks run, and additional handles need no extra connections or threads."""
 
-from __future__ import annotations
-
 import pytest
 from distributed import Client
 

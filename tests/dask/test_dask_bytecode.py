@@ -1,7 +1,5 @@
 """The plugin sends no bytecode, which would crash a Dask process of another Python version."""
 
-from __future__ import annotations
-
 import types
 
 import cloudpickle

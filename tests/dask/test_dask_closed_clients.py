@@ -1,7 +1,5 @@
 """Redirected waits and leases end with their Dask client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

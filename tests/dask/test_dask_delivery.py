@@ -1,7 +1,5 @@
 """No item is lost or duplicated when a call fails, a session is lost, or a process forks or exits."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A seeded sample of the differential test. `make dask-differential` runs 200 programs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Objects that could miss the redirection: they are redirected anyway, or the scheduler refuses them."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pathlib

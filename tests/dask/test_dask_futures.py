@@ -1,7 +1,5 @@
 """Dask Futures stored in a Variable or Queue: the lifetime of their results, and what readers receive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import operator

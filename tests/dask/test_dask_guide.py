@@ -1,7 +1,5 @@
 """The examples of the Dask guide and the README give the right total through faults."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

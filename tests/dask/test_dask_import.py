@@ -1,7 +1,5 @@
 """The README's setup: the imported classes and `RAFTCOORD_ADDRESS`, with no plugin."""
 
-from __future__ import annotations
-
 import dask.config
 import distributed
 import pytest

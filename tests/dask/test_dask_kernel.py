@@ -1,7 +1,5 @@
 """The imported classes in a real Jupyter kernel, which runs every cell on an event loop."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """One seed of the life-cycle suite. `make dask-lifecycle` runs many."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

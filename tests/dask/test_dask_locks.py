@@ -1,7 +1,5 @@
 """Lock, Semaphore and MultiLock: compatibility with Dask's API, and behavior when a worker dies."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

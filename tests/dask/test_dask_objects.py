@@ -1,7 +1,5 @@
 """Variable, Queue, Event and topics match Dask's API: in clients, tasks and threads, and without Dask."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

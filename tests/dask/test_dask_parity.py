@@ -1,7 +1,5 @@
 """What sequential programs cannot show about the redirection: races, TTLs, settings and lost values."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

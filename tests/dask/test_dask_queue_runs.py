@@ -1,7 +1,5 @@
 """What a redirected queue's `close` leaves for the next run in an explicit namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import pickle

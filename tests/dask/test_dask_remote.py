@@ -1,7 +1,5 @@
 """Unmodified libraries on remote workers; see `remote_libraries.py`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The Dask examples: each starts its own clusters, survives a leader failover, and prints its results."""
 
-from __future__ import annotations
-
 import ast
 import runpy
 import subprocess

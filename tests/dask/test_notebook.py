@@ -1,7 +1,5 @@
 """The notebook in docs/ is valid, runs, and reproduces its saved output."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

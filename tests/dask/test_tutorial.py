@@ -1,7 +1,5 @@
 """The coordination tutorial on Dask workers, with the raftcoord leader killed during each example."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import types

@@ -6,8 +6,6 @@ The tutorial's modules, written for Dask, must be importable. A line of output a
 the program goes on when it reads a line.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 `make disk-sweep` runs every trial.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 

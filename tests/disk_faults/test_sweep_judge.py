@@ -1,7 +1,5 @@
 """The sweep's judge must reject deliberately broken variants of recovery, and excuse nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The application makes a call at import, and takes a lock and counts in each requ
 `docs/integrations/hosts.md` describes what these tests show.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster with two gateways and a Python client, shared by the tests of this directory."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs curl and the programs in `examples/http` beside a Python client, on a cluster that requires tokens."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A wait ends when its caller disconnects or cancels it, and a grant that came first is never undone."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Lock, Queue

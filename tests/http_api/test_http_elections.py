@@ -1,7 +1,5 @@
 """HTTP callers and Python clients stand in the same elections, and register with the same services."""
 
-from __future__ import annotations
-
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Queue groups over HTTP, also in a cluster whose version has none."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Queue

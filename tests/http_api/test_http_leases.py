@@ -1,7 +1,5 @@
 """Leases and idempotency keys belong to the caller, whichever gateway serves it and whatever is retried."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

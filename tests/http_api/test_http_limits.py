@@ -1,7 +1,5 @@
 """Bad input and every limit get a quick, clear refusal, and change nothing."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import gzip

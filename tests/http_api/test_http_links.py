@@ -1,7 +1,5 @@
 """Orders of events on a pooled connection that real processes produce too rarely to test."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A gateway's memory stays bounded, whatever its callers send, and however slowly they read."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Numbered writes, and the other writes that a gateway relays into a caller's session."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec

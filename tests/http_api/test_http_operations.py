@@ -1,7 +1,5 @@
 """Health endpoints, metrics, draining, and failures of the cluster."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

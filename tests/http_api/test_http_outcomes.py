@@ -1,7 +1,5 @@
 """Snooze, reject and the writes to one group over HTTP."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Admin, Client, LocalCluster, Queue

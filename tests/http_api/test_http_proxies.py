@@ -1,7 +1,5 @@
 """The manual's nginx and HAProxy configurations work, in front of real gateways."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

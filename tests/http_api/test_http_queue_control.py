@@ -1,7 +1,5 @@
 """Inspecting and controlling a queue over HTTP, and what a worker sees after its claim was revoked."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Queue

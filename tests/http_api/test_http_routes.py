@@ -1,7 +1,5 @@
 """Every route, with HTTP and Python clients on the same objects."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 

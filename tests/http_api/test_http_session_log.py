@@ -1,7 +1,5 @@
 """HTTP jobs leave sessions to expire, which the leader logs only if the caller loses something."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import LocalCluster

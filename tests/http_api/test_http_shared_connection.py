@@ -3,8 +3,6 @@
 The calls run in this process, so that a test decides when that connection fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

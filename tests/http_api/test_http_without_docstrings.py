@@ -1,7 +1,5 @@
 """Some images set PYTHONOPTIMIZE=2, which removes docstrings and assertions as `python -OO` does."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import LocalCluster

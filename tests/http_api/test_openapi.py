@@ -3,8 +3,6 @@
 That release's document is in `tests/compatibility/interfaces`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -3,8 +3,6 @@
 All its checks are on. `schemathesis_hooks.py` lists the accepted disagreements, with their reasons.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

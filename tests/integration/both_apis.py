@@ -1,7 +1,5 @@
 """Helpers that run one test against both the synchronous and the asyncio API."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

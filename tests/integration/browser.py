@@ -1,7 +1,5 @@
 """A minimal driver for headless Chromium, which speaks the DevTools protocol over a pipe."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

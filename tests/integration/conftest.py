@@ -1,7 +1,5 @@
 """Cluster, client and CLI fixtures that most integration tests share."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts `raftcoord ui`, and operates its page in a `Browser`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs a shell script under `raftcoord lock`, as cron or a terminal would, and observes its jobs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Three replica processes, monitored by a real Prometheus with the rules in `cluster/alerts.yml`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

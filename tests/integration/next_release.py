@@ -1,7 +1,5 @@
 """Runs a replica of a made-up future release, which adds one operation and one value type."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Helpers to start, wait for and inspect real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

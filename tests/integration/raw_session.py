@@ -1,7 +1,5 @@
 """A client session on a blocking socket, for tests that control what is sent, when, and to which replica."""
 
-from __future__ import annotations
-
 import os
 import socket
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Access tokens on real replicas over TLS, as seen by clients and administrators."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """In a real Prometheus, each injected fault fires exactly its own alert, which resolves with the fault."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Background state that outlives a call: behavior after a fork, in a new event loop, and after `close`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

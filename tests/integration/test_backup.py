@@ -1,7 +1,5 @@
 """Backups under load, restores, and disaster recovery after quorum loss."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The comparison with another revision runs each side on its own package, and reads rates and times right."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

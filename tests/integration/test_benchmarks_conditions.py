@@ -1,7 +1,5 @@
 """The benchmarks of a slow disk and of CPU-bound threads, with short windows on real servers."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

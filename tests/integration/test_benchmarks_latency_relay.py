@@ -1,7 +1,5 @@
 """The relay that adds network latency to benchmarks forwards every byte, and never early."""
 
-from __future__ import annotations
-
 import random
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The benchmarks' production configuration and pub/sub loads, on each installed system."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -1,7 +1,5 @@
 """The servers that a benchmark starts have their own process sessions, and never outlive it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

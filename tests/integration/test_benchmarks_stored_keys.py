@@ -1,7 +1,5 @@
 """The benchmark of restart time and memory, at a small size on real servers."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The counter is a plain file, so only the lock protects it. `make busy-holders` runs pauses of two minutes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

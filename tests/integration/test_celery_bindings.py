@@ -1,7 +1,5 @@
 """The bindings of a temporary queue end with its kombu connection."""
 
-from __future__ import annotations
-
 import contextlib
 
 import kombu

@@ -3,8 +3,6 @@
 The Go and Node holders are the samples in the TLS guide. `make certificate-drill` repeats the drill.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

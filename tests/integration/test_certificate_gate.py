@@ -1,7 +1,5 @@
 """Real replicas and gateways that require client certificates, with their commands and clients."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

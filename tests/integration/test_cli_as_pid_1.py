@@ -1,7 +1,5 @@
 """The CLI as PID 1 of a container. `tests/containers` tests the real image."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`raftcoord bench` against real replicas."""
 
-from __future__ import annotations
-
 import json
 import signal
 

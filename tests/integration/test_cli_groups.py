@@ -1,7 +1,5 @@
 """`--group` and `--group-limit` in the queue commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

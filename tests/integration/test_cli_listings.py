@@ -1,7 +1,5 @@
 """What the CLI's listings show of values, and what it says about a missing queue."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A guarded command's descendants end with its lock, lease or claim, under cron and in a real terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

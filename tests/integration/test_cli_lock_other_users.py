@@ -1,7 +1,5 @@
 """A guarded command's job under `su`, `runuser` or `sudo` ends with its lock, or is named in a warning."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Output, exit codes and one-line errors of `raftcoord variable`, `queue` and `status`."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

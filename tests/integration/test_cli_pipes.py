@@ -1,7 +1,5 @@
 """CLI commands in shell pipelines: they read lines from stdin, and lose no items when the reader exits."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The `raftcoord schedule` commands, and schedules in `raftcoord top` and `rm`."""
 
-from __future__ import annotations
-
 import json
 import threading
 

@@ -8,8 +8,6 @@ In that file, `$` starts a command, `tty$` a command whose output is a terminal,
 a method of `Scene` that changes the cluster. Standard error is marked with `2>`.
 """
 
-from __future__ import annotations
-
 import difflib
 import math
 import re

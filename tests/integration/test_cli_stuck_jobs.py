@@ -1,7 +1,5 @@
 """Finding and controlling jobs with `raftcoord queue status`, `take-back`, `cancel`, `pause` and others."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

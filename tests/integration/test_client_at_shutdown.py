@@ -1,7 +1,5 @@
 """A thread that outlives the main thread, or an `atexit` handler, uses raftcoord for the first time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Client, LocalCluster, Lock

@@ -1,7 +1,5 @@
 """What new users try first, on real replicas, with both the synchronous and the asyncio API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Interrupts, interpreter exit and reentrant calls from signal handlers leave nothing held."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

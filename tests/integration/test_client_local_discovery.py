@@ -1,7 +1,5 @@
 """Clients without an address: processes of the same user discover a shared local cluster."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

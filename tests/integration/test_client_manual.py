@@ -7,8 +7,6 @@ The blocks of a page run in order and share their variables:
   4. A block after `<!-- not run: REASON -->` is skipped.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import builtins

@@ -1,7 +1,5 @@
 """RAFTCOORD_NAMESPACE, and the `raftcoord_env` fixture that sets it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

@@ -3,8 +3,6 @@
 Transcripts and the simulation test the objects' guarantees.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Clients in processes that are paused, forked or interrupted, or that exit."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

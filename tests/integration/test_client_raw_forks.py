@@ -1,7 +1,5 @@
 """Forks that run no `os.register_at_fork` handler, as uWSGI's, and forks in the middle of a call."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import LocalCluster

@@ -1,7 +1,5 @@
 """Typed objects on real replicas. `make lint` checks each `assert_type`."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import pickle

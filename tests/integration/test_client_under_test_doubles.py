@@ -3,8 +3,6 @@
 Both affect the modules that load meanwhile, so each test runs a script in a new interpreter.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import LocalCluster

@@ -1,7 +1,5 @@
 """A `multiprocessing` worker's last operations take effect when it exits: gets, releases and publishes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

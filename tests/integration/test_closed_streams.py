@@ -1,7 +1,5 @@
 """Processes that start with closed standard streams, as some daemons and schedulers start them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

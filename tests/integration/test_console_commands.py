@@ -1,7 +1,5 @@
 """The output of `raftcoord top`."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

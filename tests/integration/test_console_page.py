@@ -1,7 +1,5 @@
 """The web UI (`raftcoord ui`) in a real browser."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

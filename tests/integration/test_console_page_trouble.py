@@ -1,7 +1,5 @@
 """What the web UI says in a real browser about failing jobs, blocked groups and outages."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """`raftcoord demo`: every part passes with the leader killed midway, and the checks detect failures."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The demo's probe measures the failover even if its own call is the last to complete."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """A client process exits while the DNS lookup of a dead replica's name is still running."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.scripts import run_script

@@ -1,7 +1,5 @@
 """Paused and killed clients and replicas: held objects are released, and no stale data is served."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Upgrades of real replicas: data of the first release, and rolling upgrades from the previous release."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The patch cannot be undone, so each test runs a script in a new interpreter.
 """
 
-from __future__ import annotations
-
 import textwrap
 import uuid
 from collections.abc import Callable, Iterator

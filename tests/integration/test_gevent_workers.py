@@ -1,7 +1,5 @@
 """Celery and Dramatiq under gevent: real workers, and publishers that are patched late."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A queue keeps its groups through `restore`, `recover` and `copy-from`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients, watches and operator commands work through a real HAProxy with the manual's configuration."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

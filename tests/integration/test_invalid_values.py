@@ -1,7 +1,5 @@
 """Watches and subscriptions report a value that they cannot read, and then continue."""
 
-from __future__ import annotations
-
 import pickle
 import uuid
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator

@@ -1,7 +1,5 @@
 """joblib reuses its workers. A task uses its caller's namespace and cluster, or raises."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

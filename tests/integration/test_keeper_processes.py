@@ -1,7 +1,5 @@
 """Real applications: busy holders keep their locks, and never meet their keeper."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

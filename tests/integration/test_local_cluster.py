@@ -1,7 +1,5 @@
 """LocalCluster with real processes: its controls work, and nothing outlives the owning process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

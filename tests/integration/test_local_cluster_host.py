@@ -1,7 +1,5 @@
 """`host` turns authentication on. `tests/dask/test_dask_remote.py` uses a host beyond loopback."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Admin, AuthenticationFailed, Client, LocalCluster, Variable

@@ -3,8 +3,6 @@
 Each test runs a script in a new interpreter, in which a stall takes a fraction of a second.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """The CLI and whole clusters under an emulation of macOS."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A server's standard streams never block it, and account for every line."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Automatic backups are intact, and a failing backup disk never harms a replica."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

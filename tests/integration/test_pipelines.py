@@ -1,7 +1,5 @@
 """Pipelines with real threads, interrupts and forks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Elections and `Queue.join` on a real replica."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from typing import Any

@@ -1,7 +1,5 @@
 """Many authenticated clients reconnect after a failover, and floods do not disturb other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

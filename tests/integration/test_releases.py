@@ -1,7 +1,5 @@
 """Mixed-release clusters of real processes: leader changes, snapshot transfers and rolling upgrades."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`status`, `recover` and backup rotation for replicas that were rolled back and have served since."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import os

@@ -1,7 +1,5 @@
 """The replica as a process: signals, exit codes, the lifeline, and connections up to the limit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

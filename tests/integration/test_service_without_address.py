@@ -1,7 +1,5 @@
 """A service starts no private cluster, but scripts, terminals, notebooks, tests and CI jobs do."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Several applications share a store on a real replica, and one of them leaks."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -4,8 +4,6 @@ The settings are the defaults, because connect timeouts do not scale with the TT
 for five minutes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -1,7 +1,5 @@
 """Replicas and a gateway keep serving while nothing reads their logs, or their certificate files stall."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

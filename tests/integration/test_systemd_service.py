@@ -2,8 +2,6 @@
 works inside the unit's sandbox, and returns after SIGHUP.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """1,000 subscriptions or watches, of one client or with a connection each, while leaders fail."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -1,7 +1,5 @@
 """The blocking `Sub` takes prefetched messages in the calling thread, with the guarantees of any call."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

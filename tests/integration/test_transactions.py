@@ -1,7 +1,5 @@
 """Transactions on a real replica."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

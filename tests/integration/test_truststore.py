@@ -1,7 +1,5 @@
 """After `truststore.inject_into_ssl()`, only the configured CAs count, and not the system's."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.company_ca import CLIENT_AUTH, SERVER_AUTH, Company, Issued, install

@@ -1,7 +1,5 @@
 """Operator commands when a restored copy of a cluster runs beside the original."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The worker is another process. In the same process, cloudpickle would find the original class.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Under VS Code's debugger, raftcoord's own processes start undebugged, and the user's stay debugged."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.debugger import run_under_debugger

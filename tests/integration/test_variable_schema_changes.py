@@ -209,9 +209,9 @@ class Limits(TypedDict):
 class Postponed(TypedDict):
     """Has the annotations that `from __future__ import annotations` gives it."""
 
-    rate: "int"  # noqa: UP037
-    burst: "NotRequired[int]"  # noqa: UP037
-    region: "Annotated[NotRequired[str], 'a comment']"  # noqa: UP037
+    rate: "int"
+    burst: "NotRequired[int]"
+    region: "Annotated[NotRequired[str], 'a comment']"
 
 
 T = TypeVar("T")

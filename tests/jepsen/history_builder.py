@@ -1,7 +1,5 @@
 """A builder for hand-written histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_tests.history import Event

@@ -1,7 +1,5 @@
 """Runs `python -m jepsen_tests live` as an operator would, and follows its output."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

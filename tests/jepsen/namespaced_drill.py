@@ -4,8 +4,6 @@
 namespaces replaces the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

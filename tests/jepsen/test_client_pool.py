@@ -1,7 +1,5 @@
 """The client pool tells the reaper about every process that has exited, because process ids are reused."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Each log corruption destroys data that is old enough for the guarantees to cover its loss."""
 
-from __future__ import annotations
-
 import contextlib
 from itertools import chain
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The runner records every unexpected exit of a replica, whichever method notices it first."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The input files for Porcupine and Elle, and how their results affect the verdict."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

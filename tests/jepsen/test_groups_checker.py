@@ -1,7 +1,5 @@
 """Small histories for the checkers of grouped items and of `Queue.work`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The fault-injecting disks and the fault schedule."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How the HTTP client records responses that short runs rarely produce, and the verdicts that follow."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

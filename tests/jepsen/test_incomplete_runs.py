@@ -1,7 +1,5 @@
 """`analyze` refuses a history that lacks events, and a run says in advance what it cannot do."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """`python -m jepsen_tests live` against real clusters."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

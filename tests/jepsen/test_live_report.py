@@ -1,7 +1,5 @@
 """What a live run concludes from its observations, and how it words the outcome."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The texts that the suite searches for are still in the package, and in the previous release."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

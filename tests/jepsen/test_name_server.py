@@ -1,7 +1,5 @@
 """The cache of the DNS server behind the `rollout` nemesis."""
 
-from __future__ import annotations
-
 from jepsen_tests.hosts.name_server import SERVICE, NameServer, dns_name
 
 

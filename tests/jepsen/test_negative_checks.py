@@ -1,7 +1,5 @@
 """The checkers reject a false negative result, and accept the same call if it got no response."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_tests.workloads.ready import PREPARE, PROBE

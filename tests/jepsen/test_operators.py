@@ -1,7 +1,5 @@
 """The operator faults on a real cluster. Each fault asserts the behavior that the manual describes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`matrix --page` and `page` write the results of a finished matrix into the manual."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

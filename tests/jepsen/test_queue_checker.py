@@ -1,7 +1,5 @@
 """The queue checker rejects histories that violate priorities, deduplication, time limits or cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

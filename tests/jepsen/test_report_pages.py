@@ -1,7 +1,5 @@
 """The HTML report shows the verdict, loads no external resources, and fits the browser window."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """End-to-end runs with real processes: on loopback, in namespaces, and interrupted."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The token faults, when they overlap with another fault."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Verdicts for hand-written histories, including the violations that each workload's checker must reject."""
 
-from __future__ import annotations
-
 import copy
 import json
 import math

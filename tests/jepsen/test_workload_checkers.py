@@ -1,7 +1,5 @@
 """Small histories for the checkers of pipelines, batch claims, rate limits and list transactions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures for the cluster that all pages and examples share, started with `raftcoord up`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -12,8 +12,6 @@ Blocks run in page order, with these conventions:
   7. A Python block may use top-level `await`, as in IPython. The event loop runs only during that block.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Replays `console` blocks: runs their commands, checks the output, and sends signals for control keys."""
 
-from __future__ import annotations
-
 import os
 import queue
 import re

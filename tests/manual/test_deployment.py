@@ -4,8 +4,6 @@ Each host has its own network namespace, hostname and disks. `systemctl` is a st
 commands; `test_systemd_service.py` tests the unit under systemd.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Django guide's views return 503 in bounded time, even if the outage starts during a request."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Each script in `examples/` prints the output in its docstring. `tests/dask` covers the Dask examples."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

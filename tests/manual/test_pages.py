@@ -1,7 +1,5 @@
 """Runs the examples in the manual and checks their output. `pages.py` describes the conventions."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import random

@@ -1,7 +1,5 @@
 """Runs the commands of the operations pages on simulated hosts; see `runbook.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path

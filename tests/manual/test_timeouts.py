@@ -1,7 +1,5 @@
 """Checks the table in `docs/concepts/timeouts.md` against a real cluster without a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 

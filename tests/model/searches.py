@@ -8,8 +8,6 @@ A search must either exhaust its state space without a violation, or find the vi
 A search that stops early, for lack of memory or depth, is a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import resource

@@ -1,7 +1,5 @@
 """The recovery design holds at small bounds, and fails when any one of its guards is removed."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

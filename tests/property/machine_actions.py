@@ -5,8 +5,6 @@ by its distance from the latest, and a revision or fencing token by how long ago
 steps therefore stay meaningful when a list is shrunk.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

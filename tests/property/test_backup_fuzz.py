@@ -1,7 +1,5 @@
 """Backups with valid checksums and invalid contents are either read or rejected with a one-line error."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Settings that pass `raftcoord serve --check` construct a replica, and it serves and reports metrics."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

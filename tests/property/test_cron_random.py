@@ -1,7 +1,5 @@
 """Scheduled runs are checked against cronsim, and against the documented rules for clock changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import islice

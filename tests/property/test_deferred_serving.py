@@ -3,8 +3,6 @@
 Each log starts at cluster version 8 and is upgraded. A second machine is often restored from a snapshot.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -4,8 +4,6 @@ A trivially correct object executes the operations, so the checker must accept i
 that is corrupted afterwards, the checker must agree with a brute-force search over all orders.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace

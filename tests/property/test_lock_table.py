@@ -4,8 +4,6 @@ A request is granted once, as soon as enough of its names are neither held in a 
 an older waiting request. All client-visible state is compared after every step.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

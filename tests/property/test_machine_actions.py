@@ -4,8 +4,6 @@ The expected kinds and operations come from the files in `raftcoord/objects`, no
 generator uses.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from itertools import islice
 from pathlib import Path

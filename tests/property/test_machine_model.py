@@ -12,8 +12,6 @@ Invariants, checked after every step:
   7. All of this also holds if the machine is replaced by one restored from its snapshot.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

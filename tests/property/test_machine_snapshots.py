@@ -8,8 +8,6 @@ Properties:
   4. Corruption raises ValueError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

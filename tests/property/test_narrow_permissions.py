@@ -4,8 +4,6 @@ The client knows all object names and the numbers that the store issues. Operati
 are applied as on a replica.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """For arbitrary bytes and values, the wire layer either returns a value or raises its own error type."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from typing import Any

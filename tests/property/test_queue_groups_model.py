@@ -8,8 +8,6 @@ Invariants, checked after every batch:
   3. In the end, every queue can be emptied with claims, and then holds no slot.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -6,8 +6,6 @@ Properties:
   3. Every number issued afterwards is greater than the requested minimum.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each alert is silent just short of its fault, fires, resolves, and then fires and resolves again."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Benchmark results are written into the manual and checked against their targets."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The limit on the bytecodes per call. Each count runs in a new process, which no other test has changed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

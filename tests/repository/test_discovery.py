@@ -5,8 +5,6 @@ here compares such a list with an independent source, mostly the files themselve
 `test_machine_actions.py` does the same for the random operations of the property tests.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

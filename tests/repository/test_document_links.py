@@ -1,7 +1,5 @@
 """Documents contain no broken relative links and no machine-specific paths. `make lint` runs this file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

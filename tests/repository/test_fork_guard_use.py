@@ -3,8 +3,6 @@
 `tests/integration/test_fork_during_import.py` finds the imports that other libraries run for a client.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 current.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import generate_sync

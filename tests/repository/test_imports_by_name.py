@@ -1,7 +1,5 @@
 """A bundler such as PyInstaller follows only import statements, so each module loaded by name needs one."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 Applications' tests mock `asyncio.sleep`. The mock never yields, so a retry loop that called it would spin.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks that every page is readable in the repository, and that the reference is complete and current."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

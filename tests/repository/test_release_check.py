@@ -1,7 +1,5 @@
 """`tools/release.py` finds every version mismatch, and never approves an unreleased tree."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

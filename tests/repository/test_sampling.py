@@ -1,7 +1,5 @@
 """A sample has the requested shares, repeats for a seed, and reaches every test over time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """`make lint` detects that the web UI has changed since `make screenshot` last ran."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

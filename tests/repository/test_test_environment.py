@@ -1,7 +1,5 @@
 """The suite ignores the user's environment, and CI's strict mode fails on skips and deprecations."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

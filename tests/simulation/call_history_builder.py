@@ -1,7 +1,5 @@
 """A builder for histories: calls as their callers saw them, plus the final state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

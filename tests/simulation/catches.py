@@ -7,8 +7,6 @@ Invariants:
   2. An error from a patch that no longer fits the code is never a catch.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import time

@@ -1,7 +1,5 @@
 """Fake replicas that consist only of the events reported to the Raft checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Two hosts on a simulated network, and a protocol that records its callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A builder for logs: applies commands to a real state machine, and can falsify the results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Processes on simulated time, for testing parts of the simulator in isolation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 

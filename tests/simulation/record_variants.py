@@ -3,8 +3,6 @@
 A stored scenario that still catches its variant is left as it is, so an interrupted run can be repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import re

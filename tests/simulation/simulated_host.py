@@ -1,7 +1,5 @@
 """A simulated host that runs the real journal and snapshot store on its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Scenarios small enough to run dozens of them in a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Batches of seeds: patches are loaded and applied to every run, and results stream until stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bit rot in data that a guarantee covers: the real stores must reject the affected files."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulation catches every broken variant, and the harness accepts nothing less as a catch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

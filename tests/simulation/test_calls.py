@@ -1,7 +1,5 @@
 """Calls of simulated clients on every object kind, and the checks that run during them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Threaded clients and CLI commands, and the state they leave behind."""
 
-from __future__ import annotations
-
 import json
 import threading
 

@@ -1,7 +1,5 @@
 """Every rare case that has a scenario extra is reached by some seed."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

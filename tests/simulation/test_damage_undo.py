@@ -1,7 +1,5 @@
 """Undoing injected damage must leave exactly what the replica wrote, or a correct replica gets the blame."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

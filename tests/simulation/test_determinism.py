@@ -1,7 +1,5 @@
 """A seed gives the same run in every interpreter, regardless of set order and string hashing."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

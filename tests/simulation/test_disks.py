@@ -1,7 +1,5 @@
 """The simulated disk: latency, crash points, and what a crash leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The checker for queue groups rejects what it must, and the group and worker calls reach their cases."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

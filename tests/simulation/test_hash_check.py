@@ -1,7 +1,5 @@
 """The corruption check stops the replica that diverged, and no other."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Histories that the checkers must reject, for the checks that no broken variant triggers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

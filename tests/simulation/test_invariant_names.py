@@ -1,7 +1,5 @@
 """Every invariant that a checker names is documented, and every documented invariant is checked."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The nemesis: which targets faults hit, and that healing undoes every fault."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

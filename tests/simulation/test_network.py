@@ -1,7 +1,5 @@
 """Simulated connections: delivery, ordering and failure."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated connections: teardown and backpressure."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.testing.world.network import RESET_S

@@ -3,8 +3,6 @@
 If this test fails, add the missing call to `simulator/kinds/`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the oracle and the state checks must reject, for the checks that no broken variant triggers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulated processes: loop iterations, clocks, asyncio compatibility and termination."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

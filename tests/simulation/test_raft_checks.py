@@ -1,7 +1,5 @@
 """What the Raft checkers must reject, for the checks that no broken variant triggers."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Any
 

@@ -3,8 +3,6 @@
 Unlike a seed, a stored scenario does not change when `generate.py` does.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`--same-as` accepts a change with no observable effect, and reports the seeds that others alter."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

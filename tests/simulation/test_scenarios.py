@@ -1,7 +1,5 @@
 """Scenarios: JSON round trips, and generation from a seed."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

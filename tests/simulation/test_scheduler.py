@@ -1,7 +1,5 @@
 """Virtual time: event order, the end of a run, and the run's hash."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """Shrinking finds the smallest failing scenario in a bounded number of runs."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """In a simulated cluster, clients leave a silent leader once it is replaced, and stay with a slow one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

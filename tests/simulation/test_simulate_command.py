@@ -1,7 +1,5 @@
 """`python -m simulator`: its output, its exit codes, and replaying a failure from its report."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

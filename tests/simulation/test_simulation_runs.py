@@ -1,7 +1,5 @@
 """Complete runs pass, are deterministic, and survive every kind of fault."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import re

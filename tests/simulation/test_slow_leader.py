@@ -1,7 +1,5 @@
 """In a simulated cluster, leadership moves to a replica with a faster disk and stays there."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.server.leader import slow_disk_transfer

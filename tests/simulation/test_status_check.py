@@ -1,7 +1,5 @@
 """The status check allows for the time that a replica is blocked in a sync, and for nothing more."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """With production settings and thin links, a slow write costs no election, and a bad leader no session."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

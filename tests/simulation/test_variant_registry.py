@@ -1,7 +1,5 @@
 """Every broken variant has a stored scenario, and every invariant has a variant or a test of its own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from simulator.checks.invariants import INVARIANTS

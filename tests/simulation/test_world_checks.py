@@ -1,7 +1,5 @@
 """Whole-run checks: each deliberately violated invariant is reported under its own name."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from types import SimpleNamespace

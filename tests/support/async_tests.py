@@ -1,7 +1,5 @@
 """A pytest hook that runs async tests on an event loop with virtual time."""
 
-from __future__ import annotations
-
 import inspect
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Writes backup files from a state machine, without a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Named clients of one replica, whose calls can be left waiting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Issues certificates for tests."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from typing import Any, NamedTuple

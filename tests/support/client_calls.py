@@ -1,7 +1,5 @@
 """A table of the client calls that take a timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Issues certificates as a company does: a root, issuing CAs, and leaves with a usage and a short life."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import ssl

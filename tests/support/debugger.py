@@ -3,8 +3,6 @@
 By default, debugpy adds itself to every Python child process, which then waits until the editor attaches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Drives an engine without a frontend: runs its turns and completes proposals and reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

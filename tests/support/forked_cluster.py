@@ -1,7 +1,5 @@
 """Rolls back two of three replicas in a manual cluster, so that its history forks."""
 
-from __future__ import annotations
-
 from raftcoord.storage.journal.memory_log import UNCOMMITTED_COMMANDS_MAX
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from tests.support.manual_world import World

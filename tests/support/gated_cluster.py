@@ -1,7 +1,5 @@
 """Replica processes with company certificates, each of which can restart with or without `tls_client_ca`."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

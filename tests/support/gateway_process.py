@@ -1,7 +1,5 @@
 """A real `raftcoord http` process, and a small HTTP client for it."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Shorthand for writing histories, and a brute-force linearizability checker to use as an oracle."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 `--hypothesis-profile=exhaustive` tries ten times the full count. `tests/conftest.py` registers the profiles.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from hypothesis import settings

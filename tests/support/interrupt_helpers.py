@@ -1,7 +1,5 @@
 """Helpers for tests that interrupt a client call and check that no grant leaks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ An exception from a signal handler or another thread is delivered on function en
 trace function detects these points and raises there.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from collections.abc import Callable, Iterator

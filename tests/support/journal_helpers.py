@@ -1,7 +1,5 @@
 """Opens a journal on a simulated disk."""
 
-from __future__ import annotations
-
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 

@@ -1,7 +1,5 @@
 """Loopback addresses for tests that open real sockets."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

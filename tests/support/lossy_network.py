@@ -1,7 +1,5 @@
 """An unreliable in-memory network between a client dispatcher and a state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

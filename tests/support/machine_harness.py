@@ -3,8 +3,6 @@
 Commands are encoded as log entries, so a test cannot apply anything that the log could not carry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

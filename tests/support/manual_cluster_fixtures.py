@@ -1,7 +1,5 @@
 """Clusters in which the test controls message delivery and time."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

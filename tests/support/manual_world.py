@@ -5,8 +5,6 @@ Invariants:
   2. A link is a FIFO queue. It loses messages only when it is cut or when a test removes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Iterable

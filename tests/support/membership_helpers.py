@@ -1,7 +1,5 @@
 """Helpers for membership change tests: add replicas and wait for their promotion."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from raftcoord.members.membership import MembershipChange, add_member

@@ -1,7 +1,5 @@
 """A network of named hosts whose DNS can be slow, and whose old addresses are black holes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Hides the parts of a user's environment that would change a test's result, also from subprocesses."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

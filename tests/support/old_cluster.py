@@ -1,7 +1,5 @@
 """A replica whose cluster stays at an old version, for tests with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from concurrent.futures import Future, ThreadPoolExecutor

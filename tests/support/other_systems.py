@@ -5,8 +5,6 @@ determine which names to remove. APIs that exist only on macOS are not tested. B
 emulated from the source code of macOS, where raftcoord relies on it.
 """
 
-from __future__ import annotations
-
 import array
 import ast
 import errno

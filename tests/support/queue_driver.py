@@ -1,7 +1,5 @@
 """Drives one queue in a state machine."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raftcoord.objects.queue import operations as ops

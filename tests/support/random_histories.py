@@ -1,7 +1,5 @@
 """Seeded random histories of a manual cluster: forked by a rollback, or healthy despite many faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import combinations

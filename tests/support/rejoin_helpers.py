@@ -1,7 +1,5 @@
 """Helpers for tests in which a replica loses its data directory and rejoins."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftcoord.storage.data_directory import RestartRequired

@@ -1,7 +1,5 @@
 """Helpers for snapshot tests: a disk, a snapshot store and small states."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore

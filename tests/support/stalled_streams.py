@@ -1,7 +1,5 @@
 """Streams whose reader has stalled."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

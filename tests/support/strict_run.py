@@ -3,8 +3,6 @@
 A skip would otherwise hide a whole suite whose tool failed to install.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Generator

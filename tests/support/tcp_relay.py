@@ -1,7 +1,5 @@
 """Loopback relays: a man in the middle for TLS tests, a load balancer and a firewall."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

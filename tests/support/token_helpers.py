@@ -1,7 +1,5 @@
 """Helpers for authorization tests: clients that connect as a given principal."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Hypothesis strategies for stored values and for arbitrary encoded input."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Polling for tests that use real processes and threads."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

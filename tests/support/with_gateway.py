@@ -4,8 +4,6 @@ The HTTP API cannot set a dead-letter queue, so the namespace `dead letters` has
 `own-dead`, and `first` and `second` share `shared-dead`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -18,8 +18,6 @@ s1` is a session that ended, and `OK: CANCELLED` is the state in which a cancel 
 start with # are comments. Values are JSON without spaces. Commands are 1 ms apart.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from typing import Any, get_type_hints

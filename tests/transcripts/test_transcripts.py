@@ -2,8 +2,6 @@
 command.
 """
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shared fixtures, and the hook that runs async tests on an event loop with virtual time."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The public linearizability checker in `raftcoord.testing`: results, the register model and the recorder."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

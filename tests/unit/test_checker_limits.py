@@ -1,7 +1,5 @@
 """The linearizability checker on long and hard histories, and on input that could cause a false pass."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import tracemalloc

@@ -8,8 +8,6 @@ The recorded histories are the test data of the Porcupine checker, and are not p
 Without that variable, their tests are skipped.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The public API: every public name is exported, and importing the package is cheap."""
 
-from __future__ import annotations
-
 import builtins
 import importlib
 import inspect
@@ -44,6 +42,26 @@ def test_annotations_of_public_named_tuples_resolve(module: str) -> None:
     for cls in classes_of(module):
         if issubclass(cls, tuple):
             assert typing.get_type_hints(cls).keys() == cls.__annotations__.keys()
+
+
+INTEGRATIONS = ["raftcoord.dramatiq", "raftcoord.testing"]
+
+
+@pytest.mark.parametrize("module", [*PUBLIC_MODULES, *INTEGRATIONS])
+def test_public_signatures_can_be_inspected(module: str) -> None:
+    """FastAPI, mocks and editors call `inspect.signature`, which evaluates unquoted annotations."""
+    home = importlib.import_module(module)
+    functions = [value for name in home.__all__ if inspect.isfunction(value := getattr(home, name))]
+    for cls in classes_of(module):
+        for base in cls.__mro__:
+            inspect.get_annotations(base)
+        for name, member in inspect.getmembers(cls):
+            if name.endswith("__") or not name.startswith("_"):
+                functions.append(member.fget if isinstance(member, property) else member)
+    functions = list(filter(inspect.isfunction, functions))
+    assert functions
+    for function in functions:
+        inspect.signature(function)
 
 
 def docstrings_of(module: str) -> Iterator[tuple[str, str]]:

@@ -3,8 +3,6 @@
 `raft/test_raft_quorums.py` has the rules that need a running engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any

@@ -3,8 +3,6 @@
 tools/mutation/README.md explains what is mutated, which checks run, and how to handle survivors.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """`--changed`: the functions that differ from a git revision, and the changed files that are left out."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

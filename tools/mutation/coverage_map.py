@@ -6,8 +6,6 @@ the cache: line numbers are relative to the start of their function, and a check
 changed function is assumed to cover all of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -4,8 +4,6 @@ The analysis ignores aliasing, and assumes that a method named like a container 
 receiver.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias

@@ -3,8 +3,6 @@
 Invariant: when a task ends, its process group is killed and its temporary directory is removed.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -4,8 +4,6 @@ Source files are never modified. The mutated source is compiled and assigned to 
 `__code__`, so that imported names, bound methods and dispatch tables all run the mutant.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import hashlib

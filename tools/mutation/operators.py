@@ -11,8 +11,6 @@ Invariants:
   2. A mutation is inside the body of its function, never in the signature, decorators or docstring.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What is mutated, what is left out and why, and which tests run against each package."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

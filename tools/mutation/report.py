@@ -1,7 +1,5 @@
 """Mutation results: the verdicts of all runs, the list of equivalent mutants, and Markdown reports."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from collections import defaultdict

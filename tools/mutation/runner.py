@@ -4,8 +4,6 @@ The first failing check kills the mutant. The kernel enforces each check's time 
 if the mutant never returns to the interpreter or the parent process is gone.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

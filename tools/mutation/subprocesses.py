@@ -3,8 +3,6 @@
 Both are configured through inherited environment variables. A process that is killed records no coverage.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

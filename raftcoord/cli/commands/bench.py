@@ -5,8 +5,6 @@ Invariants:
   2. The variables are ephemeral. Closing the clients deletes them, and session expiry does so after a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys

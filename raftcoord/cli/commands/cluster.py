@@ -1,7 +1,5 @@
 """Commands that run replicas: `raftcoord up`, `serve` and `demo`."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

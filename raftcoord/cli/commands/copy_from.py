@@ -1,7 +1,5 @@
 """`raftcoord copy-from`: restores part of a backup into the running cluster, or exports it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

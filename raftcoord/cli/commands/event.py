@@ -1,7 +1,5 @@
 """The `raftcoord event` commands."""
 
-from __future__ import annotations
-
 import click
 
 from raftcoord import CallTimeout, Event, NoAnswer, aio

@@ -1,7 +1,5 @@
 """The `raftcoord init` command."""
 
-from __future__ import annotations
-
 import click
 
 from raftcoord.cli.operator import make_admin, operator_options

@@ -1,7 +1,5 @@
 """Cluster maintenance: `raftcoord upgrade` and `verify`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

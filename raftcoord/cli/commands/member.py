@@ -1,7 +1,5 @@
 """The `raftcoord member` commands: membership changes and leadership transfer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -10,8 +10,6 @@ Invariants:
      batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

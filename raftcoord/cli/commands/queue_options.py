@@ -1,7 +1,5 @@
 """The queue options that several `raftcoord queue` commands accept."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The `raftcoord quota` commands: storage limits per prefix."""
 
-from __future__ import annotations
-
 import sys
 
 import click

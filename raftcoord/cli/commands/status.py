@@ -1,7 +1,5 @@
 """`raftcoord status`: cluster health and the state of each replica."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

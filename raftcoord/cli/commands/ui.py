@@ -1,7 +1,5 @@
 """`raftcoord ui`: serves the web UI on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

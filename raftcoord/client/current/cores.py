@@ -6,8 +6,6 @@ Invariants:
   3. A core that was inherited through a fork is never closed or freed; see `forking.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar

@@ -8,8 +8,6 @@ Invariants:
   2. `current` is set only in the context of a synchronous call, which ends with the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The keeper's own process: watches the table, and renews the sessions whose event loops are overdue."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Follows the address file. A stalled read (`file_reader.py`) never holds up the search for a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

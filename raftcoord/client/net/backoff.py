@@ -10,8 +10,6 @@ election.
 Pure: the caller supplies the random generator.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.client.addresses import ADDRESSES_MAX

@@ -8,8 +8,6 @@ Invariants:
      the round continues at the new address at once.
 """
 
-from __future__ import annotations
-
 import _socket
 import asyncio
 import contextlib

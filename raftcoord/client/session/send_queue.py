@@ -9,8 +9,6 @@ Invariants:
   3. A call gets its sequence number when it is first sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Invariants:
   2. All callbacks that are due run together, in deadline order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

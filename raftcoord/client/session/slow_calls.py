@@ -1,7 +1,5 @@
 """The optional slow-call log. It wraps a client's request functions, so it costs nothing when it is off."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

@@ -10,8 +10,6 @@ Invariants:
   3. Each side logs a stall once, and an object at most once per `QUIET_S`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias

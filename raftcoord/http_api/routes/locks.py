@@ -1,7 +1,5 @@
 """Routes for locks, elections, semaphores and rate limits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct

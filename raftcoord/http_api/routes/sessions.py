@@ -1,7 +1,5 @@
 """Routes that manage a caller's sessions, leases and waits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """A distributed barrier for asyncio."""
 
-from __future__ import annotations
-
 from threading import BrokenBarrierError
 from typing import Any, ClassVar, NamedTuple, overload
 

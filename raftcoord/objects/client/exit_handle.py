@@ -7,8 +7,6 @@ Invariants:
   3. This takes no longer than closing a client. Anything that is left expires with the session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Container, Coroutine

@@ -1,7 +1,5 @@
 """The synchronous `Pipeline`. The caller's thread packs values and does not wait for the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
@@ -33,7 +31,7 @@ class Pipeline:
     unacknowledged.
     """
 
-    def __init__(self, client: SyncClientBase, timeout: Timeout = None) -> None:
+    def __init__(self, client: "SyncClientBase", timeout: Timeout = None) -> None:
         self._client = client
         self._backlog = Backlog(client.aio, parse_timeout(timeout), _on_loop_thread)
 
@@ -45,25 +43,25 @@ class Pipeline:
         """The number of calls, counted from the first, that are known to have taken effect."""
         return self._backlog.for_this_process().done
 
-    def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
+    def put(self, queue: "Queue[T]", value: T, **item: Unpack[ItemOptions]) -> None:
         """Append an item, like `Queue.put`. While the queue is full, later writes wait behind it."""
         self._add(put_write(aio_of(queue, "put", "pipeline"), queue._stored(value), item))
 
-    def publish(self, topic: Pub[T], message: T) -> None:
+    def publish(self, topic: "Pub[T]", message: T) -> None:
         """Publish a message to a topic."""
         self._add(publish_write(aio_of(topic, "publish", "pipeline"), topic._stored(message)))
 
-    def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
+    def set(self, variable: "Variable[T]", value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
         """Set a variable, like `Variable.set`."""
         aio = aio_of(variable, "set", "pipeline")
         self._add(Write(set_operation(aio, variable._stored(value), ttl, ephemeral), aio))
 
-    def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
+    def add(self, variable: "Variable[Any]", n: float = 1, *, ttl: Timeout = None) -> None:
         """Add a number to a variable, like `Variable.add`."""
         aio = aio_of(variable, "add", "pipeline")
         self._add(add_write(aio, variable._stored(checked_number(n)), ttl))
 
-    def delete(self, variable: Variable[Any]) -> None:
+    def delete(self, variable: "Variable[Any]") -> None:
         """Delete a variable."""
         aio = aio_of(variable, "delete", "pipeline")
         self._add(Write(Delete(aio._key), aio))

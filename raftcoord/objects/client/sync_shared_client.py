@@ -9,8 +9,6 @@ Invariants:
   4. Code outside any loop, such as a health check on another thread, sees the session of the oldest loop.
 """
 
-from __future__ import annotations
-
 import threading
 from asyncio.events import _get_running_loop
 from typing import Any

@@ -1,7 +1,5 @@
 """Event operations."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from raftcoord.protocol.operation import (

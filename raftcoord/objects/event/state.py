@@ -5,8 +5,6 @@ Invariants:
   2. An event is in the table while it is set or has waiters.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any
 

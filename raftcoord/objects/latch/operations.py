@@ -3,8 +3,6 @@
 `begins_at` is the latch's initial count. An operation fails with CONFLICT and [initial count] if it differs.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta

@@ -5,8 +5,6 @@ Invariants:
   2. A latch is in the table from its first countdown until it is deleted, and earlier while it has waiters.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any

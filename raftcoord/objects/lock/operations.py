@@ -4,8 +4,6 @@
 reentrant at this level: a session that requests a lock again waits like any other.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta

@@ -12,8 +12,6 @@ Invariants:
   4. The index keeps nothing alive, so a block that never ends is freed with its client.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 from weakref import WeakValueDictionary

@@ -9,8 +9,6 @@ Invariants:
      record. Before cluster version 5, no range is exact.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 RANGES_MAX: Final = 16

@@ -9,8 +9,6 @@ If `times` changes, the schedule restarts from that moment. Otherwise it catches
 runs that fell while it was inactive or while the queue or the store was full.
 """
 
-from __future__ import annotations
-
 import functools
 from datetime import UTC, datetime
 from typing import Annotated, ClassVar, Final, TypeAlias

@@ -7,8 +7,6 @@ Invariants:
   2. A dropped message is freed at once, although its slot stays until its whole block is dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice

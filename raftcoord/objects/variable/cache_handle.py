@@ -8,8 +8,6 @@ Invariants:
      the writer that it waits for, and under asyncio the session's keepalives.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

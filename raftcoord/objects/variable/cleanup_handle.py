@@ -4,8 +4,6 @@ The client drops a write that times out before it is sent. A session can outlive
 keep the variable for as long as the process runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry, restarts

@@ -13,8 +13,6 @@ Invariants:
   3. The prefix histories together hold at most `CHANGES_MAX` changes. The oldest change is dropped first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import Final

@@ -6,8 +6,6 @@ Invariants:
   3. A command's cost is bounded, because a megabyte can hold a million parts and every replica decodes them.
 """
 
-from __future__ import annotations
-
 import decimal
 from collections.abc import Callable, Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The settings of this process on Linux and macOS: its event loop, limits, signals and standard streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

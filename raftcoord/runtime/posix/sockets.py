@@ -1,7 +1,5 @@
 """TCP sockets on Linux and macOS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

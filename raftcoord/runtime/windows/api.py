@@ -3,8 +3,6 @@
 Each library is loaded privately, so that these prototypes do not affect other users of `ctypes`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import sys

@@ -4,8 +4,6 @@ The listener needs `add_reader`, which only asyncio's selector loop has. This mo
 on Windows: signal handlers, a precise clock, and support for more than 512 sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import math

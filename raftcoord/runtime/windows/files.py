@@ -10,8 +10,6 @@ Invariants:
   5. A path may have either kind of slash, and may exceed 260 characters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

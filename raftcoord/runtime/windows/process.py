@@ -1,7 +1,5 @@
 """The settings of this process on Windows. `runtime/posix/process.py` describes the functions."""
 
-from __future__ import annotations
-
 import _winapi
 import asyncio
 import contextlib

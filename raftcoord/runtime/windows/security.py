@@ -1,7 +1,5 @@
 """The access control list (ACL) for private files, because Windows ignores file modes."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

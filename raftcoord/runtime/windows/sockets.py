@@ -8,8 +8,6 @@ Invariants:
      on loopback. Windows lets one user bind both, and gives all local connections to the loopback socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

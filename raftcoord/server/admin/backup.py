@@ -12,8 +12,6 @@ Invariants:
   3. A file is never closed during a read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -3,8 +3,6 @@
 `admin/initialize.py` describes the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine, Mapping

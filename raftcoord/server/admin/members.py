@@ -4,8 +4,6 @@ Each request returns a list of warnings once the change, or the pending request 
 argument, `request_id`, stays the same across retries, so the change is applied at most once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Annotated, Any, TypeAlias

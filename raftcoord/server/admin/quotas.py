@@ -1,7 +1,5 @@
 """Admin requests for prefix quotas. See `dispatch.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The admin client generates each token's secret, so that requests are safe to retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping

@@ -14,8 +14,6 @@ Invariants:
   4. At most `DEFERRED_MAX` watches are deferred. Further watches are registered immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

@@ -14,8 +14,6 @@ Invariants:
   5. An exception in one client's work affects no other client.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias

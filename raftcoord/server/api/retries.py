@@ -11,8 +11,6 @@ Invariants:
      because clients confirm waits and loans only with the first copy of a request.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from raftcoord.machine import Machine

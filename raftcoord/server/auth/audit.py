@@ -12,8 +12,6 @@ Invariants:
      is written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -5,8 +5,6 @@ Invariants:
   2. Admin requests also go to a separate file, so that other clients cannot rotate them away.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

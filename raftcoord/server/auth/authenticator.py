@@ -8,8 +8,6 @@ Invariants:
   2. A connection gets the identity of a token only after a valid response to this replica's challenge.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.protocol.authentication import NONCE_BYTES, SECRET_BYTES_MIN, ReplicaAuthExchange

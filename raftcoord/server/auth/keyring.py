@@ -8,8 +8,6 @@ Invariants:
   1. Token secrets are not cached: each lookup unseals them from the current state.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

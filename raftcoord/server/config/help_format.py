@@ -3,8 +3,6 @@
 A replica parses its flags with argparse, so that it runs without the optional `cli` extra.
 """
 
-from __future__ import annotations
-
 import argparse
 import textwrap
 from typing import Final

@@ -4,8 +4,6 @@
 "raftcoord-{0..2}.raftcoord:7401" defines raftcoord-0, raftcoord-1 and raftcoord-2.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -15,8 +15,6 @@ Invariants:
      leader gets a new report, which is only as old as the network latency.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ Invariants:
   3. A report ends with the first window that is not slow, or when commits have become too rare to judge.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median_low
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The median would miss a throttled volume that stalls on every third sync, although that slows writes as much.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import accumulate
 from typing import Final

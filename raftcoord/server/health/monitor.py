@@ -1,7 +1,5 @@
 """Samples this replica's lag, fsync latency and commit latency, and updates its report to the leader."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.machine import Machine

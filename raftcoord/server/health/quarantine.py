@@ -5,8 +5,6 @@ Invariants:
   2. Nothing else in the directory is changed, so that it can be examined.
 """
 
-from __future__ import annotations
-
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import QUARANTINE_FILE, Excluded
 from raftcoord.storage.eligibility import Condition, Diagnosis

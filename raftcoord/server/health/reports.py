@@ -3,8 +3,6 @@
 To report something new, add a field with a default to `Report`. The previous release omits or ignores it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import cached_property

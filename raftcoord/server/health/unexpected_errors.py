@@ -8,8 +8,6 @@ Invariants:
   2. Every error is counted, but an error that recurs in the same place is logged only once a minute.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

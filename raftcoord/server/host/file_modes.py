@@ -8,8 +8,6 @@ Invariants:
   2. The data directory itself is restricted only if no user loses access to anything else in it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -13,8 +13,6 @@ Invariants:
      mismatch at its next start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -11,8 +11,6 @@ Invariants:
   2. If no quorum agrees, no replica stops, and the leader logs the outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

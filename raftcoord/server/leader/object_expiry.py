@@ -12,8 +12,6 @@ Invariants:
   4. After an exception, the timer fires again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

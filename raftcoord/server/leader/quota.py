@@ -12,8 +12,6 @@ Invariants:
      leader keeps it full until the other voters have reported their disk space and limits.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

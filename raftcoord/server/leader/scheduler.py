@@ -12,8 +12,6 @@ Invariants:
   5. An exception loses no run. If it comes from planning one schedule, it delays no other schedule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

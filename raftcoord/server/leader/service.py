@@ -1,7 +1,5 @@
 """The life cycle of the services that run on the leader only, after etcd's `Lessor.Promote` and `Demote`."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from raftcoord.runtime.quiescence import Part

@@ -13,8 +13,6 @@ Invariants:
      polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -14,8 +14,6 @@ Invariants:
      delays again each time that leadership changed.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.machine import Machine

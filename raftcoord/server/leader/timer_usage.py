@@ -7,8 +7,6 @@ Invariants:
   1. At most `_NAMED_PREFIXES` prefixes are told apart between two calls of `charge`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Final
 

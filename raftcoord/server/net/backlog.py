@@ -12,8 +12,6 @@ Invariants:
   5. A job neither adds to nor clears its own backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -14,8 +14,6 @@ Invariants:
      `UPLOAD_ACK_INTERVAL_S`. They would otherwise reconnect, and their handshakes would wait just as long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

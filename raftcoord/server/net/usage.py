@@ -11,8 +11,6 @@ Invariants:
      and estimates do not, so on an overloaded host reads would otherwise outrank costlier work.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from operator import attrgetter

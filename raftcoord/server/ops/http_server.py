@@ -16,8 +16,6 @@ Invariants:
   5. Metrics are rendered at most once per `METRICS_CACHE_S`, however often they are scraped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

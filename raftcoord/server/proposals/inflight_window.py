@@ -6,8 +6,6 @@ pipelining would only make batches smaller, and every batch costs about the same
 ratio of flight time to processing time, both as moving averages.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 BATCHES_IN_FLIGHT_MAX: Final = 8  # the number of unacknowledged appends that a follower may have

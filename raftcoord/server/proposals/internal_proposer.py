@@ -5,8 +5,6 @@ Invariants:
      case the operation may still take effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

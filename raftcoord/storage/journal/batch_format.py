@@ -15,8 +15,6 @@ Invariants:
   3. Format 2 batches are aligned to 8 bytes, so a stamp never splits the magic.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import Final, NamedTuple, Protocol

@@ -14,8 +14,6 @@ lock is held while a segment is created, so a concurrent rollover waits for that
 rollover comes first, `prepare` does nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque

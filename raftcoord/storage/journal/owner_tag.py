@@ -10,8 +10,6 @@ Four random bytes are enough, because the salt only seeds a CRC-32. Releases bef
 write none with the marker.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.runtime import Disk

@@ -22,8 +22,6 @@ Invariants:
      was lost. That is corruption too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Salvages the readable parts of a possibly corrupt WAL, without modifying it."""
 
-from __future__ import annotations
-
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import Batch

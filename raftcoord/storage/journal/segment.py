@@ -11,8 +11,6 @@ Invariants:
   3. Segments are never recycled, so the last batch is followed only by zeros or the remains of a torn write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import zlib

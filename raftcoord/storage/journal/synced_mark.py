@@ -13,8 +13,6 @@ Invariants:
      Releases before 0.5.0 may not have written the file, or may have left it empty.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import struct

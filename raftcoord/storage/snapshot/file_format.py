@@ -13,8 +13,6 @@ Invariants:
 Version 1 has no membership section, and is still readable.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterable, Iterator

@@ -12,8 +12,6 @@ Invariants:
 All methods are called on the event loop. Slow work goes through `Disk.run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

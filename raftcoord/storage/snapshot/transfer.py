@@ -5,8 +5,6 @@ Invariants:
   2. A receiver accepts bytes only in order, and only up to the announced size. It does not verify them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final, TypeVar
 

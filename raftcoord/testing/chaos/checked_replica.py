@@ -3,8 +3,6 @@
 These are the checks of raftcoord's own simulation that need no model of the objects.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.machine import Machine

@@ -9,8 +9,6 @@ Invariants:
      kinds of work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final

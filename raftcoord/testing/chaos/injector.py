@@ -1,7 +1,5 @@
 """Injects faults into workers, replicas and the network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -7,8 +7,6 @@ Invariants:
   1. The standard library is patched before any user code or pytest is imported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

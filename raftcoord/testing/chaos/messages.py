@@ -4,8 +4,6 @@ The protocol is JSON lines: the interpreter reads an `InterpreterSpec`, then one
 to each with an `Outcome`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ Invariants:
   1. The seed, the workers' response counts and the fault kinds determine the plan. Any subset can be skipped.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ Invariants:
   2. SQLite commits are numbered separately, and have their own limit on the number of points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -7,8 +7,6 @@ Invariants:
   2. The reported failure is that of the first failing task in order, however many cores run the tasks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -10,8 +10,6 @@ Invariants:
      before its commit, where another process would join the open transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

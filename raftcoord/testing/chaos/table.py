@@ -1,7 +1,5 @@
 """A simulated database. Each access takes simulated time, during which faults can be injected."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

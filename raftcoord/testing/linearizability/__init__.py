@@ -14,8 +14,6 @@ Invariants:
   5. A check does not distinguish equal states, or equal inputs.
 """
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Sequence

@@ -5,8 +5,6 @@ Invariants:
      clock never causes a false violation.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable

@@ -5,8 +5,6 @@ Invariants:
      history is not translated, and the general search compares its values with `==`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias

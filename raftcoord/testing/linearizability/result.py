@@ -1,7 +1,5 @@
 """The outcome of a check, and its explanation."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum

@@ -3,8 +3,6 @@
 Nothing is checked here. The checkers report any violation that occurs in these situations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

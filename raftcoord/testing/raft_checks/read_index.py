@@ -16,8 +16,6 @@ Checked invariants, for every leader process:
   6. Commands of the same session are applied in the order of acceptance, whatever else is in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Protocol
 

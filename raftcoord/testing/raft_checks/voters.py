@@ -9,8 +9,6 @@ Checked invariants:
   4. A replica is told of its removal only after the removal is committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

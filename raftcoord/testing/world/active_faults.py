@@ -5,8 +5,6 @@ Invariants:
   2. After `heal`, no fault is active and no pending step of a fault runs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Any

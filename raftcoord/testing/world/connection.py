@@ -6,8 +6,6 @@ Invariants:
   2. The protocol receives no data after `close` or `abort`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

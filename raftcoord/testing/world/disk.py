@@ -8,8 +8,6 @@ Invariants:
   2. Work that runs in a thread in production takes simulated time without blocking the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

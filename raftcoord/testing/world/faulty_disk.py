@@ -5,8 +5,6 @@ once synced: `File.sync` for contents, `Disk.sync_directory` for names. Each uns
 change independently ends up in a random state that background writeback could have produced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

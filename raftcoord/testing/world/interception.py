@@ -3,8 +3,6 @@
 The network consults `SimNetwork.interceptor`, which is None if there is no attacker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum
 from typing import Any, Final, Protocol

@@ -4,8 +4,6 @@ Invariants:
   1. Blocks are reference-counted: with overlapping faults, a direction reopens only when the last one ends.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Invariants:
      in the same order in every run of a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Callable

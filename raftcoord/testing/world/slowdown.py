@@ -7,8 +7,6 @@ Invariants:
   1. From `healed_s` on, work proceeds at full speed, including work that is queued or in progress.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

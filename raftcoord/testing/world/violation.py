@@ -1,7 +1,5 @@
 """The exception that ends a simulation run when an invariant is violated."""
 
-from __future__ import annotations
-
 
 class Violation(Exception):
     """An invariant was violated. `invariant` is its name in `simulator/checks/invariants.py`."""

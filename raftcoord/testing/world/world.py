@@ -1,7 +1,5 @@
 """The simulated world: replica hosts that share a network and a scheduler."""
 
-from __future__ import annotations
-
 from typing import Final, Generic, TypeVar
 
 from raftcoord.testing.world.hosts import CLIENT_PORT, ReplicaHost

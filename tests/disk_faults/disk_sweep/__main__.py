@@ -1,7 +1,5 @@
 """Runs the disk fault sweep, and prints the outcomes of each group. Exits with 1 if a trial fails."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -4,8 +4,6 @@ The cluster records what the victim has synced while it runs, from the replica's
 victim to that record, and never asks recovery what a disk used to contain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -4,8 +4,6 @@ The reader follows the published file formats and imports nothing from the produ
 cannot also blind the judge.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import zlib

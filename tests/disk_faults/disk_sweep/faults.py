@@ -3,8 +3,6 @@
 The faults depend only on the files' bytes, never on what the product is known to survive.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType

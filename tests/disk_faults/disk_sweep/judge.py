@@ -14,8 +14,6 @@ Such trials share one run of stage 2.
 An exclusion never excuses a whole trial. It only lowers the promise that the victim is held to.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import traceback

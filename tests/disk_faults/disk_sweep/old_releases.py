@@ -3,8 +3,6 @@
 The directories then move to the simulated world with their addresses and paths unchanged, and can move back.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -5,8 +5,6 @@ Usage: record_steps.py DATA_DIR COPIES_DIR SERVER_ARGUMENTS...
 Each numbered copy is what a SIGKILL at that moment would leave. The release comes from PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The states that this release writes. Each is deterministic, and is built once per process."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

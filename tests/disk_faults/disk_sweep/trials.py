@@ -1,7 +1,5 @@
 """The groups of trials. A group is one row of the sweep's table, and can run on its own."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Mutation operators: which mutants a function yields, and that an applied mutant is what runs."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import sys

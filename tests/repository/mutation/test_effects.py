@@ -1,7 +1,5 @@
 """Static analysis of whether the order of two statements matters."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

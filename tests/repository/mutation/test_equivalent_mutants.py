@@ -1,7 +1,5 @@
 """Keeps `tools/mutation/equivalent.toml` in step with the code that it quotes."""
 
-from __future__ import annotations
-
 import pytest
 
 from mutation.functions import functions_in

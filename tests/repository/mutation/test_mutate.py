@@ -1,7 +1,5 @@
 """End-to-end test of the mutation tool on a one-module project."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

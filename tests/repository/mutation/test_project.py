@@ -1,7 +1,5 @@
 """No code is left out of mutation testing silently."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from pathlib import Path

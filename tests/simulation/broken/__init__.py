@@ -4,8 +4,6 @@ A variant is a small patch, applied as a context manager. Importing this package
 its modules. Variants without an observable effect do not belong here.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 

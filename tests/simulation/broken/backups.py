@@ -1,7 +1,5 @@
 """Planted bugs in backup and restore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

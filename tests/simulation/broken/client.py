@@ -1,7 +1,5 @@
 """Planted bugs in the client: retries, acknowledgements, undoing grants and session lifetime."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

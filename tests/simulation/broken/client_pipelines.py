@@ -1,7 +1,5 @@
 """Broken variants of `client.pipeline()`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in mixed-release clusters and in the corruption check."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in the CLI and the admin tools."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftcoord.admin import discovery, observer

@@ -1,7 +1,5 @@
 """Correct leaders that backtrack further than ours, which exposes some follower bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Broken variants of manual bootstrap, and of the safeguards of `restore --config`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in durability and crash recovery."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted bugs in voting and leader election."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs that let a man in the middle decrypt, downgrade or answer a connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in a replica's responses to clients and in session expiry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

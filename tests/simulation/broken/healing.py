@@ -1,7 +1,5 @@
 """Planted bugs in corruption handling: telling it from a torn write, repair and the vote floor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted resource leaks, which show once the cluster is idle and would stop it after days."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in rate limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs that notify clients too late, or only when they ask."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in fencing, and in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted bugs that guess where a damaged log ended. Each lets one bad disk lose acknowledged writes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Planted bugs in the state machine: sessions, waits, queues, loans and variables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted bugs in quorums, membership changes, rollback detection and split-brain protection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in the state machine: events, semaphores, topics and time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Planted bugs that show only while several batches are in flight."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A planted bug in pushed topic reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

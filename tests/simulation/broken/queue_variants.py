@@ -1,7 +1,5 @@
 """Planted bugs in queues: claims, retries, delays, deduplication keys, options and job controls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

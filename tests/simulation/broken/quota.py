@@ -1,7 +1,5 @@
 """Planted bugs in the handling of a full store and of full disks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

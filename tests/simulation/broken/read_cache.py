@@ -1,7 +1,5 @@
 """Broken variants of the read cache behind `Variable.get(max_age=…)`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

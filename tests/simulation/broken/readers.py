@@ -1,7 +1,5 @@
 """Planted bugs in listings, watches, and a client whose tasks are cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The registry of broken variants, and helpers for writing them."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import traceback

@@ -1,7 +1,5 @@
 """Variants whose clients misreport a correct cluster's results, which only the callers' checks can see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

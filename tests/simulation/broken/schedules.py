@@ -1,7 +1,5 @@
 """Planted bugs in schedules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

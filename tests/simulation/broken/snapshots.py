@@ -1,7 +1,5 @@
 """Planted bugs in the writing, transfer, installation and contents of snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in the synchronous API: calls from threads, and their interruption."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

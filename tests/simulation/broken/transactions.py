@@ -1,7 +1,5 @@
 """Planted bugs in operations that need a consistent view: transactions and queue listings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Admin commands never act on two clusters at once, even if a restored copy reuses an original address."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The window of a backup's download, on a modelled link in virtual time."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A backup refuses a target that its final rename would replace without writing to it."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import socket

@@ -5,8 +5,6 @@ contains its own index. The data directory is copied while the replica writes, t
 at a time, from start to end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Disaster recovery: choosing the most up-to-date data directory, and reporting possible data loss."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """What admin tools report, and what replicas record, while a token or the cluster secret is rotated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

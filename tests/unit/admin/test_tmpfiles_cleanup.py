@@ -1,7 +1,5 @@
 """Cleanup of temporary directories must not remove files that a running cluster needs."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

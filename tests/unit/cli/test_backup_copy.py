@@ -1,7 +1,5 @@
 """Copying from a backup into a running cluster: what arrives, what is kept, and crashes at every request."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

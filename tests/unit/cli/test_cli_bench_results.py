@@ -1,7 +1,5 @@
 """The statistics and the output of `raftcoord bench`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`end-session --dry-run` lists what a session would lose, and says whether that list is complete."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

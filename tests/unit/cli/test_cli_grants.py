@@ -1,7 +1,5 @@
 """CLI commands that wait for a grant or cannot release it normally."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

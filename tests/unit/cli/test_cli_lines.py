@@ -1,7 +1,5 @@
 """Reading lines from standard input: encodings, line endings and all-or-nothing batches."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

@@ -1,7 +1,5 @@
 """How listings show names with stray blanks, and the layout of long tables."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """In a container, operator commands reach their own replica on a loopback address that the host has."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -1,7 +1,5 @@
 """How `raftcoord verify` and `raftcoord status` report versions and replica states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

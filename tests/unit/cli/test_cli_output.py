@@ -1,7 +1,5 @@
 """CLI behavior when output cannot be written, is not read, or cannot be encoded for the terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

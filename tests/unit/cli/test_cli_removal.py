@@ -1,7 +1,5 @@
 """`raftcoord rm` never takes an object from a live client, even if the listing is outdated."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use

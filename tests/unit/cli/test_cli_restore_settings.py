@@ -1,7 +1,5 @@
 """Where `restore` and `recover` get the new replica's name, data directory and peers."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

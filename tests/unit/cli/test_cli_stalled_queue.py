@@ -1,7 +1,5 @@
 """The commands that the CLI prints lead from a stalled queue to its hung job."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """What a short command does before it connects. Imports take most of its CPU time."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Parsing and formatting of command-line values, and writing settings as TOML."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import tomllib

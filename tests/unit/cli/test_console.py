@@ -1,7 +1,5 @@
 """The console's view of a cluster: escaping of untrusted text, token scopes and health problems."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

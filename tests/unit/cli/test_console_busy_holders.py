@@ -1,7 +1,5 @@
 """`top` and the web UI say that a holder is busy while only its keeper renews the session."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`queue status`, `top` and the web UI show parked items and blocked groups, and their commands work."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

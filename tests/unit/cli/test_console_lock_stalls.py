@@ -1,7 +1,5 @@
 """`top` and the web UI say who waits for whom."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`queue status` and the web UI tell failing jobs from hung workers, or name both."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How schedules and rate limits appear in lookups by name, `top`, the web UI and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The data behind the web UI's Queues and Variables views."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Access control and input validation in the `raftcoord ui` web server."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

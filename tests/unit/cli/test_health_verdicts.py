@@ -1,7 +1,5 @@
 """Verdicts for partial network faults, and the lag of replicas whose statuses are from different moments."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`raftcoord ui` opens its page in sandboxed browsers without exposing its secret to other users."""
 
-from __future__ import annotations
-
 import webbrowser
 from pathlib import Path
 from urllib.parse import urlsplit

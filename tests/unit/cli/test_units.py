@@ -1,7 +1,5 @@
 """Counts, sizes and uptimes in `raftcoord status`."""
 
-from __future__ import annotations
-
 from raftcoord.console.texts import count_text, size_text, uptime_text
 
 

@@ -1,7 +1,5 @@
 """Only live parties pass a barrier, and a party that gives up during a roll call tells the others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """Clients and admin requests that reach all replicas through one TCP load balancer."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """When a party gives up on a barrier, the others are notified, whatever happened to its request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Sending, acknowledging, cancelling, undoing and retrying calls, against one fake replica."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Closing a client ends its in-flight calls and its session, and leaves nothing running."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

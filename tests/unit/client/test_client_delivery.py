@@ -6,8 +6,6 @@ on the currently attached connection. Finally the network heals, and nothing may
 leaked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Uses the network of `test_client_delivery.py`, without random faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

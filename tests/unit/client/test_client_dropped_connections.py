@@ -1,7 +1,5 @@
 """Connections that a NAT or firewall drops without closing them, and slow links that look the same."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Follower reads: choosing a replica, switching to another, and the results that calls return."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A forked child gets placeholders for its parent's connections and must not touch the originals."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """A thread that is interrupted at any point of a call holds nothing afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import signal

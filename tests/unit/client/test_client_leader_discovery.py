@@ -1,7 +1,5 @@
 """Leader discovery: dead addresses, host names, leader hints and replicas of another cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import pickle

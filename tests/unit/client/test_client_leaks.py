@@ -1,7 +1,5 @@
 """The warning about clients that are never closed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

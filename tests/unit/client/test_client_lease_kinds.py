@@ -1,7 +1,5 @@
 """Behavior specific to each lease-holding handle: guards, reentrancy, limits, names, readers, claims."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """Leases: ownership, release of abandoned grants, and loss notification."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Coroutine

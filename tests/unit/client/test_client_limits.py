@@ -1,7 +1,5 @@
 """Rate limit clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Client logs: a clean close reports no failure, and no line contains the repr of a record."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A replica's name resolves to a new address, and its old address swallows packets, as with a pod."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

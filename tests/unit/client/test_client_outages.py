@@ -1,7 +1,5 @@
 """Waiting calls continue in the next session after a session loss, unless their caller lost a lease."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Durations, addresses, backoff and client-side argument validation."""
 
-from __future__ import annotations
-
 import datetime
 from bisect import bisect_left
 from collections.abc import Callable

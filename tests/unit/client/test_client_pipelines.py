@@ -1,7 +1,5 @@
 """Pipelines: write ordering, cost, limits and guarantees after an error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

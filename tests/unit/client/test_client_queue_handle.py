@@ -1,7 +1,5 @@
 """Queue handles: options, delays, deduplication keys and the end of a worker loop."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """For every call of every handle: a refusal is never taken for a result, and names stay in the namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

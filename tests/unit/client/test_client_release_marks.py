@@ -1,7 +1,5 @@
 """A release is sent even if its thread is interrupted before the call reaches the loop thread."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

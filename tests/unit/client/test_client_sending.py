@@ -1,7 +1,5 @@
 """Sending is bounded, ordered and free of duplicates, even when the replica is slow or busy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Any

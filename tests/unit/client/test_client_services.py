@@ -1,7 +1,5 @@
 """Service discovery: lookups, their cost, and refused registrations."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

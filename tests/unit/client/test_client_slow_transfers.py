@@ -1,7 +1,5 @@
 """Requests and responses that take seconds on the client's own link."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Standby connections to followers, which report a new leader and spare clients a handshake with it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How a client finds its token, authenticates, and reports authentication failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pickle

@@ -1,7 +1,5 @@
 """Transactions read their own writes, and the synchronous wrapper forwards every argument."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Handles with a `type`: values round-trip unchanged, or are rejected with a clear error."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import math

@@ -1,7 +1,5 @@
 """A service address or an election value is deleted even if the first attempt fails."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

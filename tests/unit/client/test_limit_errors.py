@@ -1,7 +1,5 @@
 """Limit errors: they state the limit and the actual value, and are raised before much work is done."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import tracemalloc

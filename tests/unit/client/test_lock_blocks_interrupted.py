@@ -3,8 +3,6 @@
 The fake replica grants every request, so that the blocks of every kind of lock can nest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

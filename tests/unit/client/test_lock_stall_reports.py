@@ -1,7 +1,5 @@
 """A call that hangs in a healthy cluster says who blocks it, and a healthy application logs nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

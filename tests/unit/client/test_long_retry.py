@@ -1,7 +1,5 @@
 """A function that `transact` or `update` keeps retrying is named in the log."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator

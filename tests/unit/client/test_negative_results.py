@@ -1,7 +1,5 @@
 """A call says "unset", "empty", "full" or "held" only if a leader did, and within 1 s of its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

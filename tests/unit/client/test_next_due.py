@@ -1,7 +1,5 @@
 """`Schedule.next_due`, and conflicting schedule arguments."""
 
-from __future__ import annotations
-
 import copy
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """A client refuses a cluster below the oldest served version at once, and names the remedy."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import UnsupportedVersion, aio

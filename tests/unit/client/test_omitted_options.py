@@ -1,7 +1,5 @@
 """An omitted option changes nothing that is stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import aio

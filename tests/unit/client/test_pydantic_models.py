@@ -1,7 +1,5 @@
 """Pydantic models as `type=`: they round-trip unchanged, or are rejected."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from dataclasses import dataclass

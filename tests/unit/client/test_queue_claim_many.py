@@ -1,7 +1,5 @@
 """Multi-queue claims at their limits and in older clusters, and worker loops that do not wait for acks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

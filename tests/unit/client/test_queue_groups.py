@@ -1,7 +1,5 @@
 """Queue groups through the asyncio client, against a replica."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import http

@@ -1,7 +1,5 @@
 """Releases up to 0.3.0 stored the queue's classes under the names of their defining modules."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

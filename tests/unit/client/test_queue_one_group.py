@@ -1,7 +1,5 @@
 """The `Queue` methods that act on one group, against a replica."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Each period of a rate limit has its own bucket, from cluster version 10."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Conflict, aio

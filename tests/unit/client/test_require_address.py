@@ -1,7 +1,5 @@
 """`require_address`, RAFTCOORD_REQUIRE_ADDRESS and a broken address variable forbid a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

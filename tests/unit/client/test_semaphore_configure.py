@@ -1,7 +1,5 @@
 """`Semaphore.configure`, from the handle to a real state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import InconsistentMaxLeases, LimitReached, SemaphoreClosed, aio

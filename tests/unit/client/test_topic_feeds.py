@@ -1,7 +1,5 @@
 """Subscribers that have caught up get pushed messages, with the guarantees of ordinary reads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

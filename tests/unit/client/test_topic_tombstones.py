@@ -1,7 +1,5 @@
 """A subscription that started before its topic existed learns of the topic's deletion."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

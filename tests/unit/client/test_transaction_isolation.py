@@ -3,8 +3,6 @@
 The fake replica is backed by a real state machine, which another client changes while the function runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Typed reads accept what a JSON client can write. Typed writes do not, so older readers keep working."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 import json

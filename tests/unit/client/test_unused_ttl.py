@@ -1,7 +1,5 @@
 """`unused_ttl` of topics, semaphores, events and latches, from the handles to a real state machine."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Which messages a task's publish pipeline sends again after an outage."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Dask-compatible objects against fake replicas, and their timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@
 releases must reproduce. To print a release's digests, run this file with its checkout in `PYTHONPATH`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The bulk build of a table's name index after a snapshot is loaded."""
 
-from __future__ import annotations
-
 import random
 import weakref
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The change history behind prefix watches, against a list of all changes."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

@@ -1,7 +1,5 @@
 """A schedule's record of fired runs, compared with the set of runs that have really fired."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

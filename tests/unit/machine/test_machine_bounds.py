@@ -1,7 +1,5 @@
 """State machine limits and their errors: objects, waiters, and holds per session and per object."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

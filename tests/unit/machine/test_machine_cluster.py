@@ -1,7 +1,5 @@
 """The cluster version in the log and in snapshots, and releases that do not support it."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

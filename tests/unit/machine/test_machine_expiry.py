@@ -1,7 +1,5 @@
 """Expiry: due deadlines fire in order at the start of a batch, however often the machine was restored."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import defaultdict

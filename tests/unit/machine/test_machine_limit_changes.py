@@ -1,7 +1,5 @@
 """Rate limits whose clients pass different limits."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

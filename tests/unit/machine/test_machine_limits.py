@@ -1,7 +1,5 @@
 """Rate limits shared by clients of two releases, and across a cluster upgrade."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.objects.limit.operations import Take, Until

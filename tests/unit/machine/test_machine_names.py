@@ -1,7 +1,5 @@
 """Listing names by prefix: the sorted name table and pagination."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Prefix quotas in the state machine. The simulation and the model tests compare the sums with a recount."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from functools import reduce

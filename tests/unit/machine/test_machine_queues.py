@@ -1,7 +1,5 @@
 """Queue limits and large queues, also when the store is over quota. The transcripts cover other behavior."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

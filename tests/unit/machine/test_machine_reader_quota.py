@@ -1,7 +1,5 @@
 """Read-only clients cannot fill the store with the state of their calls (`machine/reader_quota.py`)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

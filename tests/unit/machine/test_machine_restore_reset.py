@@ -1,7 +1,5 @@
 """Resetting state for a restored cluster invalidates all grants and keeps the remaining data."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.machine.snapshot import verify_snapshot

@@ -2,8 +2,6 @@
 holds.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

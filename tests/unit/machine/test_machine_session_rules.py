@@ -1,7 +1,5 @@
 """Sessions: opening and ending, limits, retention of results, time, and what is reported to the leader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

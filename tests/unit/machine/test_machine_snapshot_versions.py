@@ -1,7 +1,5 @@
 """Snapshots in the current format are restored whichever build wrote them. Other formats are rejected."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Topics: retention, and reporting of missed messages. No message is ever skipped silently."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from typing import Any

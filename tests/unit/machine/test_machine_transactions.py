@@ -1,7 +1,5 @@
 """Transactions are atomic, and each change has the same effect as it would have on its own."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a queue's summary and its list of groups tell the operator's tools, from cluster version 10."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.objects.queue import operations as ops

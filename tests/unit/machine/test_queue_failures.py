@@ -1,7 +1,5 @@
 """The last failure of a queue item in the state machine, and `Move`, which requeues dead letters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

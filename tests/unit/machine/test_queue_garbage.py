@@ -1,7 +1,5 @@
 """Deleting a long queue takes effect at once, and frees its memory in bounded steps."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Listing a queue's waiting items: pages are ordered, bounded, and complete despite concurrent changes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

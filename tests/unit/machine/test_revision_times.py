@@ -1,7 +1,5 @@
 """Mapping revisions to the time at which they were issued: the table is small and never errs late."""
 
-from __future__ import annotations
-
 from raftcoord.machine.revision_times import SAMPLES_MAX, RevisionTimes
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, List

@@ -1,7 +1,5 @@
 """A transaction's prechecks take linear time, and give the results that every release has given."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

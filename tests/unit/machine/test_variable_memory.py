@@ -1,7 +1,5 @@
 """The memory that a plain variable takes, apart from its name, value and table slots."""
 
-from __future__ import annotations
-
 import sys
 
 from msgspec.structs import astuple

@@ -1,7 +1,5 @@
 """Rollback detection rejects stale copies and duplicate processes, without false positives."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Bootstrap from existing state is all-or-nothing, and bootstrapping alone never causes a split brain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

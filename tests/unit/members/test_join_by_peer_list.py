@@ -3,8 +3,6 @@
 All replicas can therefore share one configuration, even after the cluster has grown.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -1,7 +1,5 @@
 """A replica that has lost its data directory rejoins automatically when that is safe."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

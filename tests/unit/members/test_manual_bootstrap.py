@@ -1,7 +1,5 @@
 """Replicas with manual bootstrap create a cluster only on request, and join without a `join` setting."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Membership changes with full engines: members join, leave, move and replace each other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

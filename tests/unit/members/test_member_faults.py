@@ -1,7 +1,5 @@
 """Members that are down, wiped or killed at the worst moment: the cluster keeps running and loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Membership as a value: which requests operators may make, and the steps that the leader takes for each."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from functools import partial

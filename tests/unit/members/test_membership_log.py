@@ -1,7 +1,5 @@
 """The membership derived from the log as entries are appended, truncated, compacted and recovered."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

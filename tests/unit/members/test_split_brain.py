@@ -1,7 +1,5 @@
 """After disaster recovery, only one of the old and new clusters serves, whichever old replicas return."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The peer handshake: admission, address discovery and replay protection."""
 
-from __future__ import annotations
-
 import random
 
 import msgpack

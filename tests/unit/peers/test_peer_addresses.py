@@ -1,7 +1,5 @@
 """A peer whose host name has several IP addresses is reached at whichever address works."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Peer connections are encrypted, and a man in the middle can neither downgrade nor read them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How quickly a replica is reconnected after downtime."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.autojump_loop import jumping_loop, let_pass, until

@@ -1,7 +1,5 @@
 """The bounds of every argument are inclusive and enforced at both ends."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any, NamedTuple

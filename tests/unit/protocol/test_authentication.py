@@ -1,7 +1,5 @@
 """Mutual challenge-response authentication, which precedes the client's hello."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

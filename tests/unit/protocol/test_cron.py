@@ -1,7 +1,5 @@
 """Scheduled runs of cron expressions, including days with clock changes."""
 
-from __future__ import annotations
-
 import datetime
 import zoneinfo
 from itertools import islice

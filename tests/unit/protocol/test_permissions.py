@@ -1,7 +1,5 @@
 """Token permissions: every operation against every kind of permission."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import pytest

@@ -1,7 +1,5 @@
 """Address parsing, which servers, peers and clients share."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.protocol.addresses import is_loopback, parse_address

@@ -1,7 +1,5 @@
 """Status code tables are complete and unique, and map each error to the right exception."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.protocol import errors

@@ -1,7 +1,5 @@
 """Framing: streams split at any point, size limits checked before allocation, and malformed frames."""
 
-from __future__ import annotations
-
 import math
 import tracemalloc
 from typing import Any

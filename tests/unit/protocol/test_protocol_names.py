@@ -1,7 +1,5 @@
 """Object names as keys, and their key prefixes."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A value either round-trips with the same value and type, or is rejected with a clear error."""
 
-from __future__ import annotations
-
 import collections
 import datetime
 import decimal

@@ -1,7 +1,5 @@
 """Sanitizing untrusted text for errors, logs and terminals."""
 
-from __future__ import annotations
-
 import ast
 import logging
 from pathlib import Path

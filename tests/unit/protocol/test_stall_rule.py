@@ -1,7 +1,5 @@
 """The definition of a stalled lock or semaphore."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.protocol.stalls import Contention

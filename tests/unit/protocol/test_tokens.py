@@ -1,7 +1,5 @@
 """The text format of tokens, and sealing them for the log."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The expression that an error suggests storing instead is valid, storable, and preserves the content."""
 
-from __future__ import annotations
-
 import collections
 import datetime
 import decimal

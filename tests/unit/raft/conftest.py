@@ -1,7 +1,5 @@
 """Fixtures for the tests of consensus."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.raft.elections import Elections

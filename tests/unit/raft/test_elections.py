@@ -1,7 +1,5 @@
 """Leader election: when a replica campaigns, pre-votes, and leadership transfer."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import pairwise

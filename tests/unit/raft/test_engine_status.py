@@ -1,7 +1,5 @@
 """The engine's status and counters reflect what actually happened."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """When a replica takes a snapshot: after startup, and with a large store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

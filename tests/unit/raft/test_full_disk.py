@@ -1,7 +1,5 @@
 """Full disks: replicas wait for free space, lose nothing, and resume."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable, Iterator

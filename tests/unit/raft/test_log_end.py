@@ -1,7 +1,5 @@
 """A replica keeps its identity only if intact data proves where its log ended."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -4,8 +4,6 @@ Every `member add` passes through an even number of voters, where half of them a
 voter is always A, so `voters[1:count]` are the peers that form a group of `count` with A.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Random forks never splice two histories, and random healthy histories never look like a fork."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

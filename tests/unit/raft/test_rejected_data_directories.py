@@ -1,7 +1,5 @@
 """If part of a data directory is rejected, the state machine keeps nothing from its snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

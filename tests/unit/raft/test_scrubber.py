@@ -1,7 +1,5 @@
 """The scrubber finds corruption on a running replica's disk and rewrites the data from memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """A replica logs `slow_sync` and `loop_blocked` for a stall, and a healthy cluster logs neither."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Adaptive election timeouts. The tests cite the invariants of `raft/timeouts.py`."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcoord.raft.leadership import TRANSFER_TIMEOUT_S, LeadershipTransfer

@@ -1,7 +1,5 @@
 """Turn scheduling: turns run one at a time however often they are requested, and no request is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

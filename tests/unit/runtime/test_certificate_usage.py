@@ -1,7 +1,5 @@
 """With a CA, a replica's certificate that is not valid for both ends of a connection causes a warning."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Certificates as companies issue them: short lives, issuing CAs as trust anchors, and renewed CAs."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Files that root creates get the owner of their directory. If that fails, the error names the file."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

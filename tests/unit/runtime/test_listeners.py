@@ -1,7 +1,5 @@
 """Listeners bind every address of their host that is available, and "[::]" is dual-stack."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

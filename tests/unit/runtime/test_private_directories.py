@@ -1,7 +1,5 @@
 """Directories that hold a local cluster's secret are private, and a temporary one is always new."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import closing
 from pathlib import Path

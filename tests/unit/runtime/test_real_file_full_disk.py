@@ -1,7 +1,5 @@
 """`RealFile` on a full disk: failed resizes and short writes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

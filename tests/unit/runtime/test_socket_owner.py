@@ -1,7 +1,5 @@
 """Finding the user behind a loopback connection. An application's local cluster admits only its owner."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

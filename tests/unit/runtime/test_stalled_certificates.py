@@ -1,7 +1,5 @@
 """Certificate files on a stalled mount block neither the event loop nor new connections."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

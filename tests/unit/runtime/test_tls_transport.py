@@ -4,8 +4,6 @@ The second half of the file connects two endpoints in memory, splits the stream 
 includes misbehaving peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

@@ -1,7 +1,5 @@
 """The agreed wall clock, and what the timekeeper's records do to delays and TTLs."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Unauthenticated clients cannot flood the audit log, and no traffic rotates out admin entries."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The warning about a leader whose commits are slower than usual."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

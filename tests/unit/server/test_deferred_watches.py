@@ -1,7 +1,5 @@
 """In a burst of variable watches, the leader delays their registration in the log."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

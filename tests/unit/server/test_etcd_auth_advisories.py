@@ -13,8 +13,6 @@
 | Another user's login can be replayed after a restart | Each connection has fresh nonces |
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """Connections, authenticated or not, never exceed the file descriptor limit that a replica requests."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

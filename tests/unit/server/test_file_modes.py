@@ -1,7 +1,5 @@
 """A replica's files are accessible only to its user."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """The estimate of a disk's recent fsync latency."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram

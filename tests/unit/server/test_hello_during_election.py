@@ -1,7 +1,5 @@
 """Responses to clients that connect during a leader election."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A replica frees a deleted queue's memory even if nothing is written afterward."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.machine import garbage

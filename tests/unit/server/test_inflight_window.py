@@ -1,7 +1,5 @@
 """The in-flight window grows only as far as pipelining improves throughput."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.server.proposals import inflight_window

@@ -1,7 +1,5 @@
 """`raftcoord init` refuses unless it can see that `backup_dir` has no backups."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """A large value with many waiters is not stored in each session: the clients read it again."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

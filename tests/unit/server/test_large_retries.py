@@ -1,7 +1,5 @@
 """The retry of a large write gets its stored result, and stays out of the log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The startup warning about a memory limit below the minimum."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.server import startup_log

@@ -1,7 +1,5 @@
 """Membership changes through `Admin` and `raftcoord member`, with real in-process replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """A replica indexes restored names in the background."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Operator warnings about expiring certificates, slow disks and missing backups."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Limits on connections that have not authenticated yet."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

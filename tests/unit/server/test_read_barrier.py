@@ -1,7 +1,5 @@
 """`ReadBarrier`: when it requests a turn, and how many requests it admits."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

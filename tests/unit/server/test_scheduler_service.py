@@ -1,7 +1,5 @@
 """The leader's scheduler: clock adjustments, refused runs, and the bound on the work per step."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Serving backups: their contents, the limit on concurrent backups, and that no file is left open."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

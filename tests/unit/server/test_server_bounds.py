@@ -1,7 +1,5 @@
 """Every resource that a client can make a replica hold is bounded, with a defined response at the limit."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

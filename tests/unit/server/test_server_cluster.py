@@ -1,7 +1,5 @@
 """A three-replica cluster as clients see it: followers, leadership transfer, shutdown and fatal errors."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`detach`: a connection leaves its session and serves another, and nothing of the first reaches the next."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The leader expires objects on time, even when the cluster is idle."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Linearizable follower reads: which reads a follower serves, when, and which it leaves to the leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fuzzing the client port: no input raises into the event loop or disturbs other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

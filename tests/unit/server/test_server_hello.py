@@ -1,7 +1,5 @@
 """The client handshake: admission, error responses, and the rule of one connection per session."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`InSession`: a connection relays writes into other sessions of its token."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftcoord_lock_stalled_seconds` rises only while calls wait behind a grant that does not change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

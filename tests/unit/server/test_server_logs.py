@@ -1,7 +1,5 @@
 """Log output has one line per record in both formats, and no terminal control characters."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

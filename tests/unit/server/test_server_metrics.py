@@ -1,7 +1,5 @@
 """A replica's metrics match what its clients did."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The ops HTTP server: health, readiness and metrics of a running replica."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Fuzzing the handshake: a client without a valid token never gets past the hello."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any, Final

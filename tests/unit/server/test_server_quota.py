@@ -1,7 +1,5 @@
 """A store that is over quota rejects only new data, and recovers automatically once space is freed."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Iterator

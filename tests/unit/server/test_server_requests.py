@@ -1,7 +1,5 @@
 """Requests on an open connection: responses, rejections without side effects, and control requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.objects.queue import operations as queue

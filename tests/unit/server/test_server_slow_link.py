@@ -1,7 +1,5 @@
 """A client behind a slow link requests many large values at once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Topic subscribers, which any replica can serve: delivery, rejection and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.objects.topic import operations as topic

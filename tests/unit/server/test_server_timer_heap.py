@@ -1,7 +1,5 @@
 """The lazy timer heap behind session expiry and idle timeouts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftcoord.server.timer_heap import REVISIT_S, TimerHeap

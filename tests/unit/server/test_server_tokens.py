@@ -1,7 +1,5 @@
 """Authorization on a replica: denials, their messages, and the effects of revoking a permission."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cluster version upgrades and corruption checks, on three replicas of mixed releases."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Generator

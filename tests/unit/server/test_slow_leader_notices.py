@@ -1,7 +1,5 @@
 """What a waiting client sees while its leader sends a large message to the followers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

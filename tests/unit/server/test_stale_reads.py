@@ -1,7 +1,5 @@
 """Stale reads of a replica's local state: their reported age, authorization, and use without a leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The store's size limit: reading cgroup memory limits, and choosing which replica's limit applies."""
 
-from __future__ import annotations
-
 import os
 import resource
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The leader's side of pushed topic reads: credit, endings, limits and fairness."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Unreadable sectors are treated like any other corruption, and heal in the same way."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from types import SimpleNamespace

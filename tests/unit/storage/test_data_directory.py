@@ -1,7 +1,5 @@
 """The data directory has one owner and one identity, and its initial members are written once."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """The recovery policy has an action for every diagnosis, and never lets a replica break an acknowledgment."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

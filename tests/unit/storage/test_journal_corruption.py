@@ -3,8 +3,6 @@
 The journal under test has two full segments and an active segment, each with several batches.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import re

@@ -5,8 +5,6 @@ interrupted sync would have covered: never part of a sync, never more, and never
 recovered once must survive later crashes.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

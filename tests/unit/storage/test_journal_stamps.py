@@ -1,7 +1,5 @@
 """Segment format 2 tells torn writes from corruption: only torn writes are truncated."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Snapshots are written, read, sent and received completely or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

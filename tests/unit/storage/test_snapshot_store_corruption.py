@@ -1,7 +1,5 @@
 """A corrupt stored snapshot stops the replica. Neither part of it nor an older snapshot is used."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """The disk space reserve is released when the space is needed, and allocated again afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 Otherwise, one dropped connection would fail every later job of its thread. Django is never imported here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import Any
