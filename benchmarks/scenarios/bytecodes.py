@@ -5,7 +5,7 @@ run. `bytecodes.json` records them per Python version, and a test fails if a cou
 
     python -m benchmarks.scenarios.bytecodes                 compares the counts with the recorded ones
     python -m benchmarks.scenarios.bytecodes --profile set   also lists the bytecodes of each function
-    make bytecodes                                           records the counts of every installed Python
+    make bytecodes                                           records the counts
 """
 
 import argparse

@@ -27,37 +27,10 @@ from tests.compatibility.release_records import ACCEPTED, matches
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
 PLUGINS: Final = ["sampling", "expected_leaks"]
 GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
-# Test support that the release's tests import from the package, and where it is now.
-MOVED: Final = {
-    "simulator": "simulator",
-    "testing/queue_model.py": "simulator/checks/queue_model.py",
-    "testing/raft_checks/prefix_recount.py": "simulator/checks/prefix_recount.py",
-}
-_CLOSE: Final = "    close = property(lambda self: self.delete)\n\n"
+# Internal modules that the release's tests may import, and their present names.
+MOVED: Final[dict[str, str]] = {}
 # The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
-UPGRADE_STEPS: Final = {
-    "tests/integration/test_variable_schema_changes.py": (
-        '"_reported", set())',
-        '"_reported", set(), False)',
-    ),
-    "raftcoord/server/config/settings.py": ('] = "manual"', '] = "auto"'),  # `bootstrap`
-    "raftcoord/objects/queue/client/declarations.py": ("and not stored:", "and False:"),  # dead_letter=False
-    "raftcoord/cli/commands/queue_options.py": ("given = drop", "given = True or drop"),  # --drop-failed
-    "raftcoord/objects/queue/client/handle.py": ("    async def delete(", f"{_CLOSE}    async def delete("),
-    "raftcoord/objects/queue/client/sync.py": ("    def delete(", f"{_CLOSE}    def delete("),
-    "raftcoord/objects/semaphore/handle.py": ("    async def delete(", f"{_CLOSE}    async def delete("),
-    "raftcoord/objects/semaphore/sync.py": ("    def delete(", f"{_CLOSE}    def delete("),
-    "tests/support/fake_replica.py": ("8 << 20, **more}", '8 << 20, "version": 8, **more}'),
-    # Python 3.14 warns of an unclosed `HTTPError`, and can miss a signal just before a blocking call.
-    "tests/integration/monitored_cluster.py": (
-        "except OSError:",
-        'except OSError as error:\n            getattr(error, "close", bool)()',
-    ),
-    "tests/integration/test_alerts_fire.py": (
-        "sys.stdin.read()",
-        'while True: __import__("time").sleep(0.1)',
-    ),
-}
+UPGRADE_STEPS: Final[dict[str, tuple[str, str]]] = {}
 
 
 def golden_lines(text: str) -> Counter[tuple[int, str]]:
@@ -117,12 +90,13 @@ def compare(tree: Path, package: Path, tests: list[str], options: list[str], acc
     return 1 if differences else 0
 
 
-def with_moved_modules(tree: Path) -> Path:
-    """Return a copy of the package that also has the modules in `MOVED` under their released names."""
+def copy_package(tree: Path) -> Path:
+    """Return a copy of the package, in which each former name in `MOVED` is an alias of its module."""
     package: Path = shutil.copytree(ROOT / "raftcoord", tree.with_name("current"))
-    shutil.copytree(ROOT / "simulator", tree / "simulator")  # the moved modules import it
     for old, new in MOVED.items():
-        (shutil.copytree if (ROOT / new).is_dir() else shutil.copy)(ROOT / new, package / old)
+        alias = package.joinpath(*old.split(".")[1:]).with_suffix(".py")
+        alias.parent.mkdir(parents=True, exist_ok=True)
+        alias.write_text(f"import importlib, sys\nsys.modules[__name__] = importlib.import_module({new!r})\n")
     return package
 
 
@@ -180,7 +154,7 @@ def main() -> int:
         subprocess.run(["git", "-C", tree, "checkout", "--quiet", "--detach", PUBLISHED[release]], check=True)
         print(f"Running the tests of {release} on the current package:", flush=True)
         sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
-        package = with_moved_modules(tree)
+        package = copy_package(tree)
         apply_upgrade_steps(tree, package)
         define_deleted_names(tree, package)
         return compare(tree, package, [*sample, *arguments.tests], options, accepted)

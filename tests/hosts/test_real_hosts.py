@@ -39,7 +39,7 @@ SESSIONS_END_WITHIN_S = 3
 UWSGI_END_CODE = 30  # the normal exit code of a uWSGI worker
 
 GUNICORN = "gunicorn --bind fd://{fd} --workers 2"
-UWSGI = "uwsgi --http-socket fd://{fd} --virtualenv {venv} --need-app --die-on-term"
+UWSGI = "pyuwsgi --http-socket fd://{fd} --need-app --die-on-term"
 UWSGI_WORKERS = f"{UWSGI} --master --processes 2"
 UVICORN = "uvicorn --fd {fd} --workers 2"
 CELERY = "celery --app tests.hosts.hosted_celery worker --without-mingle --without-gossip"
@@ -104,8 +104,8 @@ def hosting(command: str, cluster: LocalCluster, directory: Path, *descriptors: 
     """Run a host during the block. Then stop it with SIGTERM, and check that it ends cleanly."""
     program, *arguments = command.split()
     if not (BIN / program).exists():
-        assert program == "uwsgi"
-        pytest.skip("needs uWSGI, which `make test-all` compiles")
+        assert program == "pyuwsgi"
+        pytest.skip("needs uWSGI, which `make test-slow` builds if there is a C compiler")
     own_sessions = len(clients_in_use())
     assert eventually(lambda: sessions(cluster) == own_sessions)  # a failed test leaves sessions to expire
     log, expiries_before = directory / "log", expiries(cluster)
@@ -124,7 +124,7 @@ def hosting(command: str, cluster: LocalCluster, directory: Path, *descriptors: 
         yield
         host.terminate()
         is_uwsgi_master = "--master" in arguments
-        assert host.wait(60) == (UWSGI_END_CODE if program == "uwsgi" and not is_uwsgi_master else 0)
+        assert host.wait(60) == (UWSGI_END_CODE if program == "pyuwsgi" and not is_uwsgi_master else 0)
         assert "Traceback" not in log.read_text()
         if is_uwsgi_master and "--lazy-apps" not in arguments:  # the master runs no exit handlers
             Admin(cluster.address, secret=cluster.secret).end_session(Variable("import session").get())
@@ -171,7 +171,7 @@ def test_lock_loses_no_update_under_each_web_server_across_failover(
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port, descriptor = listener.getsockname()[1], listener.fileno()
-        with hosting(command.format(fd=descriptor, venv=sys.prefix), raftcoord_cluster, tmp_path, descriptor):
+        with hosting(command.format(fd=descriptor), raftcoord_cluster, tmp_path, descriptor):
             listener.close()  # so that requests fail at once if the host does
             check_orders(order, raftcoord_cluster)
 
