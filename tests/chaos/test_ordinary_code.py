@@ -2,7 +2,9 @@
 
 import asyncio
 import concurrent.futures
+import concurrent.interpreters
 import contextlib
+import contextvars
 import datetime
 import os
 import pickle
@@ -11,11 +13,13 @@ import random
 import secrets
 import socket
 import subprocess
+import sys
 import threading
 import time
 import uuid
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -26,6 +30,7 @@ from simulator.faults.tokens import token_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.raftcoord_seeds(2)]
 LONG_S = 50
+IMPORTED = uuid.uuid1(), uuid.uuid6(), uuid.uuid7()  # at the real time
 
 
 def test_chaos_simulates_clocks_dates_and_randomness(raftcoord_chaos: Any) -> None:
@@ -41,6 +46,7 @@ def test_chaos_simulates_clocks_dates_and_randomness(raftcoord_chaos: Any) -> No
         now = datetime.datetime.now(datetime.UTC)
         assert now.timestamp() == pytest.approx(time.time(), abs=0.001)
         assert now.date() == datetime.date.today() == datetime.date(2026, 1, 1)
+        assert datetime.datetime.today().timestamp() == pytest.approx(time.time(), abs=0.001)
         assert time.strftime("%Y") == "2026"
         assert isinstance(now, datetime.datetime)
         assert isinstance(now, datetime.date)
@@ -52,6 +58,37 @@ def test_chaos_simulates_clocks_dates_and_randomness(raftcoord_chaos: Any) -> No
 
     raftcoord_chaos.run(program, kinds=())
     assert len(set(drawn)) == 6
+
+
+def test_chaos_simulates_the_time_in_uuids(raftcoord_chaos: Any) -> None:
+    def program() -> None:
+        since_1582_s = 12_219_292_800
+        times_s = [make().time / 1e7 - since_1582_s for make in (uuid.uuid1, uuid.uuid6)]
+        assert [*times_s, uuid.uuid7().time / 1e3] == pytest.approx([time.time()] * 3, abs=0.01)
+        Variable("id").set(uuid.uuid7())
+
+    raftcoord_chaos.run(program, kinds=())
+
+
+@pytest.mark.parametrize("inherits", [False, True])
+def test_chaos_runs_thread_in_its_context(raftcoord_chaos: Any, inherits: bool) -> None:
+    tenant = contextvars.ContextVar("tenant", default="none")
+
+    def program() -> None:
+        seen = []
+        tenant.set("anna")
+        copied = contextvars.copy_context()
+        tenant.set("ben")
+        flags = {name: getattr(sys.flags, name) for name in dir(sys.flags) if not name.startswith("_")}
+        for context in (copied, contextvars.Context(), None):
+            thread = threading.Thread(target=lambda: seen.append(tenant.get()), context=context)
+            with mock.patch("sys.flags", mock.Mock(**flags | {"thread_inherit_context": inherits})):
+                thread.start()
+            thread.join()
+        Variable("seen").set(seen)
+
+    raftcoord_chaos.run(program, kinds=())
+    assert Variable("seen").get() == ["anna", "none", "ben" if inherits else "none"]
 
 
 def test_chaos_simulates_threads_locks_and_thread_pools(raftcoord_chaos: Any) -> None:
@@ -130,6 +167,7 @@ def test_chaos_supports_one_event_loop_per_request(raftcoord_chaos: Any) -> None
         (lambda: socket.create_connection(("127.0.0.1", 9)), "table"),
         (lambda: subprocess.run(["true"], check=True), "stub it in the test"),
         (lambda: os.fork(), "pass the function to `run`"),
+        (lambda: concurrent.interpreters.create(), "use a thread"),
     ],
 )
 def test_chaos_rejects_calls_that_cannot_be_simulated(
