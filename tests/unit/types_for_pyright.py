@@ -6,6 +6,7 @@ This file is never run. Each `pyright: ignore` marks an error that Pyright must 
 
 import contextlib
 import itertools
+from typing import Annotated, Any, Literal, Optional, assert_type
 
 import raftcoord
 from raftcoord import aio
@@ -39,3 +40,22 @@ async def async_blocks(client: aio.Client, jobs: aio.Queue[int]) -> None:
         claim = await anext(claims)
         claim.value.upper()  # pyright: ignore[reportAttributeAccessIssue]
         await claim.ack()
+
+
+type Blobs = list[bytes]
+
+
+def type_expressions(kind: type[bytes] | None) -> None:
+    assert_type(raftcoord.Variable("a", type=int | None).get(), int | None)
+    assert_type(raftcoord.Variable("a", type=Optional[bytes]).get(), bytes | None)  # noqa: UP045
+    assert_type(raftcoord.Queue("a", type=Literal["on", "off"]).get(), Literal["on", "off"])
+    assert_type(raftcoord.Pub("a", type=Annotated[int, "id"]), raftcoord.Pub[int])
+    assert_type(raftcoord.Sub("a", type=Blobs), raftcoord.Sub[list[bytes]])
+    assert_type(aio.Variable("a", type=int | str), aio.Variable[int | str])
+    assert_type(aio.Queue("a", type=Blobs), aio.Queue[list[bytes]])
+    assert_type(aio.Pub("a", type=Literal[1, 2]), aio.Pub[Literal[1, 2]])
+    assert_type(aio.Sub("a", type=Annotated[bytes, "new"]), aio.Sub[bytes])
+    assert_type(raftcoord.Variable("a"), raftcoord.Variable[Any])
+    assert_type(aio.Queue("a", type=None), aio.Queue[Any])
+    raftcoord.Queue("a", type=kind)
+    raftcoord.Variable("a", type=5)  # pyright: ignore[reportArgumentType, reportCallIssue]
