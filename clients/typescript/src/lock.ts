@@ -20,7 +20,7 @@ export class Lock {
     return (await this.acquire({ signal })).run(work, signal);
   }
 
-  /** Waits for a lease, which you must release. `signal` aborts only the wait. */
+  /** Waits for a lease, which you must release or bind with `await using`. `signal` aborts only the wait. */
   async acquire({ signal }: Abortable = {}): Promise<Lease> {
     const grant = await acquire(this.transport, this.route, this.fields, { signal, wait: "in order" });
     return new Lease(this.transport, grant);

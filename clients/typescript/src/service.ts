@@ -12,6 +12,8 @@ const RETRY_PAUSE_MS = 1000;
 export interface Registration {
   /** Removes the address. If that fails for 10 s, it throws, and the address expires. */
   leave(): Promise<void>;
+  /** Calls `leave` at the end of an `await using` block. */
+  [Symbol.asyncDispose](): Promise<void>;
 }
 
 /** A registry of the addresses of a service's live instances. */
@@ -31,12 +33,11 @@ export class Service<T> {
       new Lease(this.transport, await acquire(this.transport, "variable/set-ephemeral", fields, options));
     const leaving = new AbortController();
     const left = this.#stayRegistered(await register({ signal }), register, leaving.signal);
-    return {
-      async leave() {
-        leaving.abort();
-        await left;
-      },
+    const leave = async () => {
+      leaving.abort();
+      await left;
     };
+    return { leave, [Symbol.asyncDispose]: leave };
   }
 
   /** Returns the addresses of all registered instances. */

@@ -79,6 +79,68 @@ test("locks and semaphores", async (t) => {
   }
 });
 
+test("await using releases every kind of lease, also if the block throws", async () => {
+  const client = newClient();
+  const [lock, semaphore] = [client.lock("a", LONG), client.semaphore("b", { maxLeases: 1, ...LONG })];
+  const [election, service] = [client.election<string>("c", LONG), client.service<string>("d", LONG)];
+  await assert.rejects(async () => {
+    await using lease = await lock.acquire();
+    await using refused = await lock.tryAcquire();
+    await using permit = await semaphore.acquire();
+    await using leadership = await election.campaign("me");
+    // eslint-disable-next-line @typescript-eslint/no-unused-vars -- only its disposal is used
+    await using registration = await service.register("here");
+    assert.ok(!refused && ![lease, permit, leadership].some(({ signal }) => signal.aborted));
+    assert.deepEqual(await service.addresses(), ["here"]);
+    throw new Error("failed");
+  }, /failed/);
+  assert.deepEqual([await election.leader(), await service.addresses()], [undefined, []]);
+  await using lease = await lock.tryAcquire();
+  await using permit = await semaphore.tryAcquire();
+  assert.ok(lease && permit);
+  await lease.release(); // disposal then has nothing to do
+});
+
+test("await using throws if the lease was lost", async (t) => {
+  const lock = newClient().lock("a", LONG);
+  await assert.rejects(
+    async () => {
+      await using lease = await lock.acquire();
+      const later = performance.now() + LONG.ttlMs;
+      const now = t.mock.method(performance, "now", () => later);
+      assert.ok(lease.signal.aborted);
+      now.mock.restore();
+    },
+    { code: "lease_lost" },
+  );
+  await using next = await lock.tryAcquire();
+  assert.ok(next);
+});
+
+test("await using nacks a job that the block has not ended", async () => {
+  const jobs = newClient().queue<number>("jobs", LONG);
+  await jobs.put(7);
+  {
+    await using job = await jobs.claim();
+    await job.release();
+  }
+  {
+    await using job = await jobs.claim();
+    assert.equal(job.deliveries, 1);
+  }
+  await assert.rejects(async () => {
+    await using job = await jobs.claim();
+    assert.match(JSON.stringify(job.lastFailure), /without an ack/);
+    throw new Error("failed");
+  }, /^Error: failed/);
+  {
+    await using job = await jobs.claim();
+    assert.deepEqual([job.value, job.deliveries], [7, 3]);
+    await job.ack();
+  }
+  assert.deepEqual([await jobs.size(), await jobs.claimed()], [0, []]);
+});
+
 test("elections", async () => {
   const client = newClient();
   const election = client.election<string>("a", LONG);
