@@ -8,6 +8,7 @@ import pytest
 
 import raftcoord
 from raftcoord import UNSET, Queue, Variable, aio
+from raftcoord.client.callbacks import signature_of
 from raftcoord.client.handle import Handle
 from raftcoord.sync.handle import SyncHandle
 from tests.integration.both_apis import both_apis, done, play
@@ -226,7 +227,7 @@ def flags_of(kind):
     """Yield each method of a class with the name of each of its boolean parameters."""
     for method, function in inspect.getmembers(kind, inspect.isfunction):
         if method == "__init__" or not method.startswith("_"):
-            for each in inspect.signature(function).parameters.values():
+            for each in signature_of(function).parameters.values():
                 if "bool" in str(each.annotation).split(" | "):
                     yield method, each.name
 
