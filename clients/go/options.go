@@ -55,7 +55,6 @@ func WithReason(reason string) Option {
 func WithRetention(count, bytes int, age time.Duration) Option {
 	return func(o object) {
 		o["retention_count"], o["retention_bytes"], o["retention_age_ms"] = count, bytes, toMs(age)
-		delete(o, "keep_retention")
 	}
 }
 

@@ -28,7 +28,7 @@ func NewTopic(client *Client, name string) *Topic { return &Topic{client, name} 
 // Publish appends the JSON encoding of value, and returns its offset. It accepts WithRetention.
 func (t *Topic) Publish(ctx context.Context, value any, options ...Option) (int64, error) {
 	var result struct{ Offset int64 }
-	body := apply(object{"name": t.name, "value": value, "keep_retention": true}, options)
+	body := apply(object{"name": t.name, "value": value}, options)
 	err := t.client.write(ctx, "topic/publish", body, &result)
 	return result.Offset, err
 }

@@ -57,7 +57,7 @@ func (t *Txn) Put(queue string, value any, options ...Option) *Txn {
 
 // Publish publishes a message to a topic.
 func (t *Txn) Publish(topic string, value any, options ...Option) *Txn {
-	return t.with("publish", object{"name": topic, "value": value, "keep_retention": true}, options...)
+	return t.with("publish", object{"name": topic, "value": value}, options...)
 }
 
 // Ack also acknowledges the job whose Txn method started this transaction. The changes then apply exactly

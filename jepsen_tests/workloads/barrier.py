@@ -16,6 +16,7 @@ from jepsen_tests.history import Call
 from jepsen_tests.workloads import ready
 from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key
 from raftcoord import BarrierBroken, RaftcoordError
+from raftcoord.protocol.versions import ROLL_CALL_SINCE
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
 
@@ -26,7 +27,6 @@ WAIT_S: Final = 0.4
 FINAL_WAIT_S: Final = 4.0  # for latches and events that are already open
 _INVITATION: Final = "party-at-barrier"  # a file in the clients' shared directory
 RESTART_EVERY_S: Final = 4  # in the whole run, because it starts a process
-_ROLL_CALL_SINCE: Final = 10  # workers of the previous release lack the package's constant
 _PARTY: Final = """
 import sys, raftcoord
 address, namespace, name, ttl_s = sys.argv[1:]
@@ -124,7 +124,7 @@ async def _restart_party(worker: Worker) -> None:
     key, ask = f"restart{int(worker.elapsed_s // RESTART_EVERY_S)}", worker.objects.invoke
     barrier = await worker.objects.make_handle("Barrier", PARTIES, key)
     client = getattr(barrier.client, "aio", barrier.client)
-    if (client.cluster_version or 0) < _ROLL_CALL_SINCE:
+    if (client.cluster_version or 0) < ROLL_CALL_SINCE:
         return
     try:
         (worker.shared_dir / key).touch(exist_ok=False)  # succeeds for only one worker

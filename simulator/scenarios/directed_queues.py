@@ -122,7 +122,7 @@ def queue_groups(seed: int) -> Scenario:
 
 def job_outcomes(seed: int) -> Scenario:
     """Grouped items are snoozed, rejected, skipped, cleared and requeued, also across the upgrade."""
-    return _with_groups(seed, seeded_rng(seed, "job_outcomes"), _OUTCOMES, _OUTCOME_EXTRAS, "previous")
+    return _with_groups(seed, seeded_rng(seed, "job_outcomes"), _OUTCOMES, _OUTCOME_EXTRAS, "before snooze")
 
 
 def _with_groups(

@@ -71,20 +71,13 @@ class JobFailed(Exception):
 
 async def process(command, name):
     async def handle(claim):
-        emit(command, "started", value=claim.value, group=getattr(claim, "group", None))
+        emit(command, "started", value=claim.value, group=claim.group)
         await asyncio.sleep(claim.value["duration_ms"] / 1000)
         if "fail" in claim.value and claim.deliveries == 1:
             raise JobFailed(claim.value["fail"])
         emit(command, "finished", value=claim.value)
 
-    queue = aio.Queue(name)
-    if hasattr(queue, "work"):
-        await queue.work(handle, concurrency=3)
-        return
-    async for claim in queue.claims():  # a release without `work` and groups
-        with contextlib.suppress(JobFailed):
-            async with claim:
-                await handle(claim)
+    await aio.Queue(name).work(handle, concurrency=3)
 
 
 async def watch(command, _):

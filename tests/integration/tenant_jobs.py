@@ -73,11 +73,11 @@ def handle(claim):
         record("failure", **delivery)
         raise ConnectionError("the endpoint is down")
     try:
-        if hasattr(claim, "snooze") and number % 5 < 2 and claim.value not in snoozed:
+        if number % 5 < 2 and claim.value not in snoozed:
             claim.snooze(0.02)
             snoozed.add(claim.value)
             outcome = "snooze"
-        elif hasattr(claim, "reject") and number % 7 == 3:
+        elif number % 7 == 3:
             claim.reject("the endpoint is gone")
             outcome = "reject"
     except UnsupportedVersion as error:

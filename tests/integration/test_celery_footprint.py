@@ -6,7 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import celery
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -45,9 +44,7 @@ BROKER = EITHER | {
     "RPCBackend.mark_as_revoked",
     "Request.maybe_expire",
 }
-BACKEND = EITHER | {"ResultSet.maybe_throw"}
-if celery.version_info >= (5, 7):
-    BACKEND.add("Request._success_was_stored")
+BACKEND = EITHER | {"ResultSet.maybe_throw", "Request._success_was_stored"}
 
 OURS = "app.conf.broker_url = URL"
 LATE = "signals.{}.connect(lambda **_: app.conf.update({}=URL), weak=False)"

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from billiard.exceptions import WorkerLostError
-from celery import Celery, chord, signals, states, version_info
+from celery import Celery, chord, signals, states
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from celery.worker import control
 
@@ -192,10 +192,8 @@ def test_celery_revoke_during_outage_completes_in_background(cluster, tmp_path):
                 assert worker.is_turning()
             finally:
                 os.kill(cluster.pid(0), signal.SIGCONT)
-        # Celery 5.5 stores a state only when a worker has the task.
         queued = worker.app.AsyncResult("queued")
-        expected = states.REVOKED if version_info >= (5, 6) else states.PENDING
-        assert eventually(lambda: (running.state, queued.state) == (states.REVOKED, expected))
+        assert eventually(lambda: (running.state, queued.state) == (states.REVOKED, states.REVOKED))
         assert eventually(lambda: worker.app.AsyncResult("dependent").state == states.FAILURE)
         assert worker.app.AsyncResult("elsewhere").state == states.STARTED
 

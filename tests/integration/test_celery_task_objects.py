@@ -62,12 +62,9 @@ if "HANGS" in os.environ:  # only the worker itself can publish to its `memory:/
     celery.signals.worker_ready.connect(lambda **_: _hold.delay(), weak=False)
 
 
-can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Celery 5.7")
-
-
 @pytest.mark.parametrize(
     ("has_address", "start_method"),
-    [(False, "fork"), (True, "fork"), pytest.param(False, "spawn", marks=can_spawn)],
+    [(False, "fork"), (True, "fork"), (False, "spawn")],
 )
 def test_objects_in_celery_task_use_env_address_or_else_broker_address(
     cluster, tmp_path, has_address, start_method
@@ -87,7 +84,7 @@ def test_objects_in_celery_task_use_env_address_or_else_broker_address(
                 assert Variable(name).get(default=0) == 3 * expected
 
 
-@pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=can_spawn)])
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, tmp_path, start_method):
     options, host = ("-c1", "-nbilling@%h"), socket.gethostname()
     with (
@@ -106,7 +103,7 @@ def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, t
 
 @pytest.mark.parametrize(
     ("hangs", "start"),
-    [(False, "fork"), pytest.param(False, "spawn", marks=can_spawn), (True, "fork")],
+    [(False, "fork"), (False, "spawn"), (True, "fork")],
     ids=["process exit", "spawned process exit", "time limit"],
 )
 def test_task_on_another_broker_publishes_and_frees_its_lock(cluster, tmp_path, hangs, start):

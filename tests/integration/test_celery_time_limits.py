@@ -5,7 +5,6 @@ import os
 import time
 from pathlib import Path
 
-import celery
 import pytest
 from celery import Celery, chord
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
@@ -76,10 +75,8 @@ def make_app(url):
 app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
 app.conf.worker_pool_start_method = os.environ.get("START_METHOD", "fork")
 
-can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Celery 5.7")
 
-
-@pytest.mark.parametrize("pool", ["fork", "gevent", pytest.param("spawn", marks=can_spawn)])
+@pytest.mark.parametrize("pool", ["fork", "gevent", "spawn"])
 def test_celery_time_limits_spare_its_own_writes_in_outage(cluster, tmp_path, pool):
     ways = ("retry", "replace", "fail", "publish", "hang", "hang hard", "chain")
     options = (f"-c{len(ways)}", "--without-mingle", "-P", "gevent" if pool == "gevent" else "prefork")

@@ -305,7 +305,6 @@ def test_celery_pipelines_and_groups_batch_tasks_into_few_log_entries(
         assert [receive().payload[0] for _ in range(600)] == [[number] for number in range(600)]
 
 
-@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="requires kombu 5.7")
 def test_kombu_batch_discards_unsent_messages_on_exception(connection, store):
     producer = Producer(connection)
     with contextlib.suppress(KeyError), producer.batch(max_size=2):

@@ -8,7 +8,6 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -251,10 +250,12 @@ def wait_for_jobs() -> None:
     assert eventually(lambda: count.get() >= target, 60)
 
 
-def check_rollback_is_refused(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+def check_rollback(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+    """After finalization, the previous release runs only if this release has added no cluster version."""
     site.start("r3", release=PREVIOUS)
-    assert f"install raftcoord {THIS_RELEASE.first_releases[-1]} or newer" in site.wait_for_failure("r3")
-    site.start("r3")
+    if THIS_RELEASE.first_releases[-1] == __version__:
+        assert f"install raftcoord {__version__} or newer" in site.wait_for_failure("r3")
+        site.start("r3")
     command(site, capsys, "status", "--wait-caught-up", "2m")
     assert eventually(lambda: Admin(site.address).verify().same == ("r1", "r2", "r3"), 60)
 
@@ -335,8 +336,7 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
         events.put_many([1, 2, 3], group="a")
         events.put(4, group="b")
         wait_for_jobs()
-        if THIS_RELEASE.first_releases[-1] == __version__:  # otherwise the previous release has this version
-            check_rollback_is_refused(site, capsys)
+        check_rollback(site, capsys)
     site.stop_all()
 
 
@@ -384,11 +384,11 @@ def test_check_of_tenant_jobs_rejects_bad_histories(deliveries, dead_letters, pr
         check_tenant_jobs(events, dead_letters)
 
 
-@pytest.mark.parametrize("site", [PREVIOUS], indirect=True)
+@pytest.mark.parametrize("site", ["0.16.0"], indirect=True)
 def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization(
     site: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Workers of both releases run throughout. The new workers snooze and reject as soon as they can."""
+    """Workers of both releases run throughout. They snooze and reject as soon as they can."""
     releases, path = (PREVIOUS, __version__), tmp_path / "events"
 
     def start(role: str, release: str) -> subprocess.Popen[bytes]:
@@ -418,6 +418,7 @@ def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization
             wait_for(20, "ack", release=release)
 
     path.touch()
+    site.start_all(release=site.created_by)
     site.start_all(release=PREVIOUS)
     with Client(site.address, session_ttl="5m", timeout="2m"), contextlib.ExitStack() as stack:
         workers = [stack.enter_context(start("serve", release)) for release in releases]
@@ -437,7 +438,7 @@ def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization
         wait_for(10, "reject")
         install_everywhere(site, __version__, wait_for_work)  # from snapshots of the new version
         assert eventually(lambda: count("listed", release=PREVIOUS, cause="rejected"), 60)
-        check_rollback_is_refused(site, capsys)
+        check_rollback(site, capsys)
         Variable("stop").set(True)
         assert [worker.wait(60) for worker in workers] == [0, 0], (tmp_path / "output").read_text()[-3000:]
 
@@ -449,28 +450,3 @@ def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization
         assert Queue("hooks").unfinished() == Queue("failed-hooks").unfinished() == 0
     site.stop_all()
     print(sorted(Counter(f"{one['release']} {one['event']}" for one in events()).items()))
-
-
-@pytest.mark.parametrize("site", ["0.1.0"], indirect=True)
-def test_client_of_previous_release_outlasts_rolling_upgrade_of_cluster_at_version_1(
-    site: Deployment, capsys: pytest.CaptureFixture[str]
-) -> None:
-    site.start_all(release=site.created_by)
-    site.start_all(release=PREVIOUS)
-    counted: list[int] = []
-
-    def wait_for_work() -> None:
-        assert program.stdout is not None
-        counted.extend(map(int, islice(program.stdout, 20)))
-
-    with site.python("-c", WORK, site.address, release=PREVIOUS) as program:
-        try:
-            wait_for_work()
-            install_everywhere(site, __version__, wait_for_work)
-            assert FINALIZED in command(site, capsys, "upgrade")
-            with Client(site.address):
-                wait_for_jobs()
-        finally:
-            program.kill()
-    assert counted == [*range(1, 81)], "an increment was lost or applied twice"
-    site.stop_all()

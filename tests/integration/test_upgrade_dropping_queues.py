@@ -6,13 +6,14 @@ import sys
 
 import pytest
 
-from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
+from jepsen_tests.releases import is_in_git_history, unpack
 from raftcoord import Admin, Client, LocalCluster, Queue
 from raftcoord.cli.app import run
 from raftcoord.protocol.errors import RequestImpossible
 
 pytestmark = pytest.mark.slow
 
+VERSION_9_RELEASE = "0.16.0"
 STORE = """
 import sys
 from raftcoord import Client, LocalCluster, Queue
@@ -27,10 +28,10 @@ with LocalCluster(1, sys.argv[1]) as cluster, Client(cluster), Client(cluster, n
 
 @pytest.fixture
 def cluster(tmp_path):
-    if not is_in_git_history(PREVIOUS):
-        pytest.skip(f"the git history of this checkout does not include release {PREVIOUS}")
+    if not is_in_git_history(VERSION_9_RELEASE):
+        pytest.skip(f"the git history of this checkout does not include release {VERSION_9_RELEASE}")
     (tmp_path / "code").mkdir()
-    code = unpack(PREVIOUS, tmp_path / "code")
+    code = unpack(VERSION_9_RELEASE, tmp_path / "code")
     subprocess.run([sys.executable, "-c", STORE, tmp_path / "data"], cwd=code, check=True, timeout=120)
     with LocalCluster(1, tmp_path / "data") as cluster:
         yield cluster

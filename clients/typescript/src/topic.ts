@@ -1,5 +1,5 @@
 import type { Abortable } from "./signals.js";
-import { type Body, POLL_MS, toFields, type Transport } from "./transport.js";
+import { POLL_MS, toFields, type Transport } from "./transport.js";
 
 /** A topic's retention limits. An omitted limit stays unchanged. */
 export interface Retention {
@@ -26,7 +26,7 @@ export class Topic<T> {
 
   /** Publishes a message, and returns its offset. */
   async publish(value: T, options: Retention & Abortable = {}): Promise<number> {
-    const message = publishFields({ ...options, name: this.name, value });
+    const message = toFields({ ...options, name: this.name, value });
     return (await this.transport.write<{ offset: number }>("topic/publish", message, options.signal)).offset;
   }
 
@@ -55,12 +55,4 @@ export class Topic<T> {
       offset = page.next_offset;
     }
   }
-}
-
-export function publishFields(message: { name: string; value: unknown } & Retention): Body {
-  const limit = message.retentionCount ?? message.retentionBytes ?? message.retentionAgeMs;
-  if (limit === undefined) return { ...toFields(message), keep_retention: true };
-  // Null keeps a limit, whereas a gateway of 0.16.0 resets an omitted limit to its default.
-  const { retentionCount = null, retentionBytes = null, retentionAgeMs = null } = message;
-  return toFields({ ...message, retentionCount, retentionBytes, retentionAgeMs });
 }

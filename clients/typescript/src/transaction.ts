@@ -1,5 +1,5 @@
 import type { PutOptions } from "./queue.js";
-import { publishFields, type Retention } from "./topic.js";
+import type { Retention } from "./topic.js";
 import { type Body, toFields } from "./transport.js";
 import type { SetOptions } from "./variable.js";
 
@@ -32,7 +32,7 @@ export async function commit(
     set: changes.set?.map(toFields),
     add: changes.add?.map(toFields),
     put: changes.put?.map(toFields),
-    publish: changes.publish?.map(publishFields),
+    publish: changes.publish?.map(toFields),
   };
   const result = await write(body);
   return {

@@ -84,7 +84,7 @@ def test_missing_function_or_module_is_reported(caplog):
     assert [record.args[0] for record in caplog.records] == ["Request._gone", "celery.gone"]
 
 
-@pytest.mark.parametrize("opcodes", [("CALL", "PRECALL"), ("LOAD_ATTR", "LOAD_METHOD"), ("",)])
+@pytest.mark.parametrize("opcodes", [("CALL",), ("LOAD_ATTR",), ("",)])
 def test_changed_opcodes_are_reported(monkeypatch, caplog, opcodes):
     for _ in range(100):  # until the interpreter has specialized the bytecode
         interrupt_safe_exit._check_opcodes()

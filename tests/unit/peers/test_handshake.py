@@ -277,10 +277,11 @@ def test_peer_hello_names_the_release_only_after_authentication() -> None:
     assert parse_hello(handshake.make_anonymous_hello()).release == ""
 
 
-def test_peer_hello_of_previous_release_has_no_release() -> None:
-    fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
-    del fields["release"]
-    assert parse_hello(msgpack.packb(fields)).release == ""
+def test_peer_hello_needs_no_retired_flags() -> None:
+    packed = Side("a").handshake.make_hello("b")[0]
+    retired = ("witness", "knows_tls", "wants_tls", "proves_first")
+    fields = {name: value for name, value in msgpack.unpackb(packed).items() if name not in retired}
+    assert parse_hello(msgpack.packb(fields)) == parse_hello(packed)
 
 
 def test_peer_hellos_have_the_flags_that_previous_release_needs() -> None:
@@ -288,6 +289,7 @@ def test_peer_hellos_have_the_flags_that_previous_release_needs() -> None:
     for packed in (handshake.make_anonymous_hello(), handshake.make_hello("b")[0]):
         fields = msgpack.unpackb(packed)
         assert fields["witness"] is fields["knows_tls"] is fields["proves_first"] is True
+        assert fields["wants_tls"] is False
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb(None), b"\x81"])
