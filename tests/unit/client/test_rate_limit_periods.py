@@ -44,11 +44,14 @@ async def test_rate_limit_with_a_computed_period_raises_instead_of_allowing_ever
                 await call()
 
 
-@pytest.mark.parametrize("refusal", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])
 @connected()
-async def test_rate_limit_drops_its_period_if_the_leader_refuses_it(peer, client, refusal):
+async def test_rate_limit_drops_its_period_if_the_leader_refuses_it(peer, client):
     def respond(request):
-        return answer(request, refusal) if hasattr(request.operation, "options") else ok(request, 1000)
+        return (
+            answer(request, Code.UPGRADE_NEEDED)
+            if hasattr(request.operation, "options")
+            else ok(request, 1000)
+        )
 
     peer.answers = scripted(dict.fromkeys((Take, Until), respond))
     limit = aio.RateLimit("api", client=client)

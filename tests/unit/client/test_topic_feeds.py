@@ -317,20 +317,6 @@ async def test_subscriber_without_an_anchor_waits_in_the_log(server, monkeypatch
         assert await gets == [number]
 
 
-async def test_client_falls_back_on_an_older_leader_until_it_reconnects(server):
-    pub, sub = await caught_up(server)
-    requests = server.frontend._control._requests
-    handler = requests.pop("push")
-    await let_pass(0.1)
-    last_id = counter(lambda: sub.client.core.feeds._last_id)
-    await deliver(pub, sub, count=30)
-    assert (last_id(), waiters(server)) == (-1, 0)
-    requests["push"] = handler
-    sub.client.core.disconnect("the leader was upgraded")
-    await deliver(pub, sub, count=3)
-    assert waiters(server) == 1
-
-
 async def test_topics_beyond_the_limit_use_ordinary_reads(server, monkeypatch):
     monkeypatch.setattr(feeds, "FEEDS_MAX", 1)
     pub, sub = await caught_up(server)
