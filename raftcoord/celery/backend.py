@@ -27,6 +27,7 @@ from kombu.utils.functional import retry_over_time
 
 from raftcoord import UNSET, Client, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
+from raftcoord.brokers.internals import check_names
 from raftcoord.celery import chunks, quota
 from raftcoord.celery.background import is_revoking, mark_task
 from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
@@ -90,6 +91,12 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app=app, url=url or SCHEME, **kwargs)
         wrap(ResultSet, "maybe_throw", _throw_in_one_read)
+        check_names(
+            "storing a result or waiting for it may fail",
+            "celery.backends.base Backend _get_result_meta _pending_results _pending_messages",
+            "celery.backends.asynchronous BaseResultConsumer _wait_for_pending _pending_results",
+            "celery.result AsyncResult _cache _maybe_set_cache",
+        )
         backend_patches.require()
         conf = app.conf
         self._config, options = backend_settings(conf, self.url)

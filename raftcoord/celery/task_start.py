@@ -34,6 +34,7 @@ def install() -> None:
         "a task whose claim has ended may still run, or keep its pool slot",
         "celery.worker.components Pool _process_task _process_task_sem _quick_release",
         "celery.concurrency.thread TaskPool.on_apply apply_target accept_callback",
+        "celery.concurrency.base BasePool _pool is_green",
     )
 
 

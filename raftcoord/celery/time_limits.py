@@ -123,6 +123,7 @@ def install() -> None:
         "celery.app.task Task retry replace",
         "celery.utils.dispatch.signal Signal.send",  # for `outages.py`
         "celery.concurrency.asynpool AsynPool _cache on_timeout_set",
+        "billiard.pool Pool _ctx",
         "billiard.pool TimeoutHandler _process_by_pid _worker_pid _time_accepted _timeout _soft_timeout",
     )
     wrap(Pool, "WorkerProcess", _create_process)
@@ -134,7 +135,8 @@ def install() -> None:
             from celery.concurrency import gevent
 
         check_names(_IF_CHANGED, "gevent.timeout Timeout.start _on_expiration timer")
-        gevent.apply_timeout = functools.partial(gevent.apply_timeout, Timeout=_gevent_limit(gevent.Timeout))
+        limit = _gevent_limit(gevent.Timeout)
+        gevent.apply_timeout = functools.partial(_apply_with_limit, limit, gevent.apply_timeout)
 
 
 def _has_time_left(clock: Any, accepted_at: float, limit_s: float) -> bool:
@@ -177,6 +179,23 @@ def _on_hard_timer(on_timer: Callable[..., Any], pool: Any, job_id: int) -> None
     on_timer(pool, job_id)
     if (job := pool._cache.get(job_id)) is not None and not job.ready():
         pool.on_timeout_set(job, None, _RECHECK_S)
+
+
+def _apply_with_limit(
+    limit: Any, apply: Callable[..., Any], *args: Any, timeout: float, timeout_callback: Any, **kwargs: Any
+) -> Any:
+    """Call `apply_timeout` with our limit inside it, so that Celery still handles every `gevent.Timeout`."""
+    with importing():
+        from celery.concurrency.base import apply_target
+
+    def run(*arguments: Any, **options: Any) -> Any:
+        with limit(timeout):
+            return apply_target(*arguments, **options)
+
+    def report(is_soft: bool, _: None) -> Any:
+        return timeout_callback(is_soft, timeout)
+
+    return apply(*args, timeout=None, timeout_callback=report, apply_target=run, **kwargs)
 
 
 def _gevent_limit(timeout_class: Any) -> Any:

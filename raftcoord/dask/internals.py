@@ -11,6 +11,7 @@ USED: Final = {
         "distributed.client Client _register_plugin _register_scheduler_plugin _register_worker_plugin",
         "distributed.client Client _unregister_worker_plugin _run_on_scheduler",
         "distributed.client Client._start _handle_report",
+        "distributed.core Server._get_handler _get_handler_cache",
         "distributed.worker Worker _instances",
         "distributed.scheduler Scheduler _instances",
         "distributed.variable Variable _client",

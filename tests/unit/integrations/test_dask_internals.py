@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import distributed
+import pytest
 
 import raftcoord
 from raftcoord.brokers.internals import check_names
@@ -40,14 +40,18 @@ def test_every_private_attribute_of_a_dask_object_is_checked():
     assert used - CHECKED == {"_cores", "_timeout_s", "_ttl_s"} & used, "only these are raftcoord's own"
 
 
-def test_renamed_internal_of_dask_is_reported(monkeypatch, caplog):
+@pytest.mark.parametrize(
+    ("module_name", "name"),
+    [("distributed.semaphore", "_scheduler"), ("distributed.core", "_get_handler_cache")],
+)
+def test_renamed_internal_of_dask_is_reported(monkeypatch, caplog, module_name, name):
     monkeypatch.setattr(logs, "_warned", set())
     check_names.cache_clear()
     internals.check()
     assert not caplog.records
-    module = sys.modules[distributed.Semaphore.__module__]
-    code = compile(inspect.getsource(module).replace("_scheduler", "_renamed"), module.__name__, "exec")
+    module = sys.modules[module_name]
+    code = compile(inspect.getsource(module).replace(name, "_renamed"), module.__name__, "exec")
     monkeypatch.setattr(module, "__loader__", SimpleNamespace(get_code=lambda _: code))
     check_names.cache_clear()
     internals.check()
-    assert "library_changed name='distributed.semaphore:_scheduler'" in caplog.text
+    assert f"library_changed name='{module_name}:{name}'" in caplog.text

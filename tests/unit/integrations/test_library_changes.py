@@ -11,9 +11,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from celery import Celery
 
 from raftcoord.brokers import internals
 from raftcoord.celery import main_loop, task_start, time_limits
+from raftcoord.celery.backend import Backend
 from raftcoord.celery.patching import wrap
 from raftcoord.client import green, logs
 from raftcoord.client.current import spawn
@@ -42,6 +44,7 @@ def start(monkeypatch):
         task_start.install()
         main_loop.install_for_backend()
         Broker("raftcoord://a.invalid", middleware=[])
+        Backend(Celery(set_as_current=False), "raftcoord://a.invalid")
 
     return start
 
@@ -55,6 +58,10 @@ def start(monkeypatch):
         ("celery.app.trace", "on_error"),
         ("celery.backends.base", "_store_result"),
         ("celery.worker.components", "_quick_release"),
+        ("celery.worker.request", "_context"),
+        ("celery.result", "_maybe_set_cache"),
+        ("celery.backends.asynchronous", "_wait_for_pending"),
+        ("billiard.pool", "_ctx"),
         ("billiard.pool", "_time_accepted"),
         ("gevent.timeout", "_on_expiration"),
         ("dramatiq.results.backend", "_store"),
