@@ -21,7 +21,7 @@ def serve(peer, harness):
     def answers(request):
         operation = request.operation
         if operation.since > version:
-            return answer(request, Code.UNKNOWN_OPERATION if operation.is_read else Code.UPGRADE_NEEDED)
+            return answer(request, Code.UPGRADE_NEEDED)
         result = (
             harness.ask(operation) if operation.is_read else session.send(operation, acked=session.sequence)
         )
