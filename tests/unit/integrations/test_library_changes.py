@@ -11,9 +11,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from celery import Celery
 
 from raftcoord.brokers import internals
 from raftcoord.celery import main_loop, task_start, time_limits
+from raftcoord.celery.backend import Backend
 from raftcoord.celery.patching import wrap
 from raftcoord.client import green, logs
 from raftcoord.client.current import spawn
@@ -42,6 +44,7 @@ def start(monkeypatch):
         task_start.install()
         main_loop.install_for_backend()
         Broker("raftcoord://a.invalid", middleware=[])
+        Backend(Celery(set_as_current=False), "raftcoord://a.invalid")
 
     return start
 
@@ -55,6 +58,10 @@ def start(monkeypatch):
         ("celery.app.trace", "on_error"),
         ("celery.backends.base", "_store_result"),
         ("celery.worker.components", "_quick_release"),
+        ("celery.worker.request", "_context"),
+        ("celery.result", "_maybe_set_cache"),
+        ("celery.backends.asynchronous", "_wait_for_pending"),
+        ("billiard.pool", "_ctx"),
         ("billiard.pool", "_time_accepted"),
         ("gevent.timeout", "_on_expiration"),
         ("dramatiq.results.backend", "_store"),
@@ -84,7 +91,7 @@ def test_missing_function_or_module_is_reported(caplog):
     assert [record.args[0] for record in caplog.records] == ["Request._gone", "celery.gone"]
 
 
-@pytest.mark.parametrize("opcodes", [("CALL", "PRECALL"), ("LOAD_ATTR", "LOAD_METHOD"), ("",)])
+@pytest.mark.parametrize("opcodes", [("CALL",), ("LOAD_ATTR",), ("",)])
 def test_changed_opcodes_are_reported(monkeypatch, caplog, opcodes):
     for _ in range(100):  # until the interpreter has specialized the bytecode
         interrupt_safe_exit._check_opcodes()
