@@ -30,7 +30,13 @@ GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
 # Internal modules that the release's tests may import, and their present names.
 MOVED: Final[dict[str, str]] = {}
 # The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
-UPGRADE_STEPS: Final[dict[str, tuple[str, str]]] = {}
+UPGRADE_STEPS: Final[dict[str, tuple[str, str]]] = {
+    "tests/integration/test_mistaken_calls.py": (  # annotations are no longer strings
+        "inspect.signature(function).parameters.values()",
+        'inspect.signature(function, annotation_format=__import__("annotationlib").Format.STRING)'
+        ".parameters.values()",
+    ),
+}
 
 
 def golden_lines(text: str) -> Counter[tuple[int, str]]:
