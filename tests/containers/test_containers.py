@@ -74,6 +74,7 @@ def test_readme_program_finishes_through_a_killed_leader(stack, token):
     blocks = blocks_of((ROOT / "README.md").read_text("utf-8"))
     first = next(index for index, block in enumerate(blocks) if block.kind == "python")
     program, output = blocks[first].text, blocks[first + 1].text
+    program = program.replace("LocalCluster() as cluster, Client(cluster)", "Client()")  # its production form
     client = f"--no-healthcheck --env RAFTCOORD_ADDRESS={ADDRESS} --env RAFTCOORD_TOKEN={token}"
 
     def lock_status():

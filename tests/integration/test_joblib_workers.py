@@ -91,6 +91,18 @@ def test_workers_use_the_namespace_of_the_environment_after_a_block(output, clus
     assert output(source, RAFTCOORD_ADDRESS=cluster.address, RAFTCOORD_NAMESPACE="a") == ["a@1", "a@1"]
 
 
+def test_workers_follow_a_client_of_the_address_file(output, cluster, tmp_path):
+    source = """
+        from raftcoord import Client, Variable
+        def follows_file():
+            return Variable("rows").client.aio.replicas.file is not None
+        with Client(namespace="a"):
+            run(where), run(follows_file)
+    """
+    (file := tmp_path / "addresses").write_text(cluster.address)
+    assert output(source, RAFTCOORD_ADDRESS_FILE=str(file)) == ["a@1", "True"]
+
+
 def test_workers_follow_a_parent_that_has_set_its_own_tempdir(output):
     source = """
         import tempfile

@@ -327,7 +327,7 @@ async def test_client_closed_during_local_cluster_discovery_never_connects(
 ) -> None:
     async with Peer() as peer:
         found = threading.Event()
-        monkeypatch.setattr(shared_cluster, "cluster_address", lambda: found.wait() and peer.address)
+        monkeypatch.setattr(shared_cluster, "cluster_address", lambda **_: found.wait() and peer.address)
         monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
         client = aio.Client(set_as_default=False)
         connecting = asyncio.ensure_future(client.connect())
