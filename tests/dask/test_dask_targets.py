@@ -10,6 +10,7 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.dask import Lock, RaftcoordPlugin
 from raftcoord.dask.shared_clients import shared_clients
+from tests.dask.conftest import SESSION_TTL
 from tests.dask.dask_world import start_dask
 
 pytestmark = pytest.mark.slow
@@ -55,12 +56,17 @@ def test_namespace_that_is_set_before_the_workers_start_needs_no_plugin(raftcoor
             assert client.submit(lambda: Lock("total").locked()).result()
 
 
-def test_plain_object_does_not_ignore_the_plugins_namespace(client, redirected, raftcoord_cluster, name):
-    for create in lambda: raftcoord.RLock("sum"), lambda: client.submit(raftcoord.RLock, "sum").result():
-        with pytest.raises(RuntimeError, match=f"the Dask plugin has the namespace '{name}'. Pass client="):
-            create()
-    with raftcoord.Client(raftcoord_cluster, namespace=name), Lock("sum"):
-        assert client.submit(lambda lock: lock.locked(), raftcoord.RLock("sum")).result()
+def test_plain_object_does_not_ignore_the_plugins_namespace(client, raftcoord_cluster, name):
+    client.register_plugin(RaftcoordPlugin(raftcoord_cluster, SESSION_TTL, namespace=name))
+    try:
+        for create in lambda: raftcoord.RLock("sum"), lambda: client.submit(raftcoord.RLock, "sum").result():
+            with pytest.raises(RuntimeError, match=f"Dask plugin has the namespace '{name}'. Pass client="):
+                create()
+        with raftcoord.Client(raftcoord_cluster, namespace=name), Lock("sum"):
+            assert raftcoord.RLock("sum").locked()
+            assert client.submit(lambda lock: lock.client.namespace, raftcoord.RLock("sum")).result() == name
+    finally:
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, SESSION_TTL))
 
 
 def test_plain_object_stays_out_of_a_temporary_namespace(client, redirected, raftcoord_cluster):

@@ -73,7 +73,7 @@ def test_blank_namespace_environment_variable_counts_as_unset(
     raftcoord_env: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTCOORD_NAMESPACE", " ")
-    assert Client(set_as_default=False).namespace is None
+    assert Client(raftcoord_env.address, set_as_default=False).namespace is None
 
 
 @pytest.mark.parametrize("kind", [(Client, Variable), (aio.Client, aio.Variable)], ids=["threads", "asyncio"])

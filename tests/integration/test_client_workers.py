@@ -90,7 +90,7 @@ NAMESPACE = "of the parent"
 
 def work(levels):
     raftcoord.Variable("found").add()
-    raftcoord.Variable((NAMESPACE, "found"), raftcoord.Client(set_as_default=False)).add()
+    raftcoord.Variable((NAMESPACE, "found"), raftcoord.Client(namespace=False, set_as_default=False)).add()
     if levels:
         run(levels - 1)
 
