@@ -69,6 +69,8 @@ def test_plain_object_does_not_ignore_the_plugins_namespace(client, raftcoord_cl
         client.register_plugin(RaftcoordPlugin(raftcoord_cluster, SESSION_TTL))
 
 
-def test_plain_object_stays_out_of_a_temporary_namespace(client, redirected, raftcoord_cluster):
-    client.register_plugin(RaftcoordPlugin(raftcoord_cluster, redirect=True))
-    assert client.submit(lambda: raftcoord.Variable("result").client.namespace).result() is None
+def test_plain_object_stays_out_of_a_temporary_namespace(raftcoord_cluster):
+    # Not on the shared workers, where the object would keep a client with the redirection's TTL open.
+    with start_dask(processes=True) as cluster, Client(cluster) as client:
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster, redirect=True))
+        assert client.submit(lambda: raftcoord.Variable("result").client.namespace).result() is None
