@@ -172,4 +172,6 @@ def test_dask_tasks_are_named_in_lock_reports(run: Run) -> None:
             print(logged("long_hold"))
             os._exit(0)
         """
-    assert "acquired_by='Dask task leaky-1, which has ended; Dask task hung-2'" in run(source)
+    assert "acquired_by='Dask task leaky-1, which has ended; Dask task hung-2'" in run(
+        source, RAFTCOORD_NAMESPACE=""
+    )
