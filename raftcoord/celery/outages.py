@@ -24,7 +24,7 @@ from raftcoord.brokers.outages import OUTAGES, keep_trying
 from raftcoord.celery import quota, time_limits
 from raftcoord.celery.background import task_states
 from raftcoord.celery.settings import NAMESPACE, connection_config
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
 from raftcoord.protocol.errors import AccessDenied, AuthenticationFailed, LimitReached
 
 _RESOLVABLE: Final = (AccessDenied, AuthenticationFailed, LimitReached)  # by an operator

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from raftcoord.client.current.scopes import bind_current_scopes
-from raftcoord.client.fencing import callback_context
+from raftcoord.client.fencing.context import callback_context
 
 Callback: TypeAlias = Callable[..., None]
 

@@ -15,7 +15,7 @@ from dramatiq import rate_limits, results
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 from raftcoord import UNSET, Client, Variable, aio
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
 
 if TYPE_CHECKING:
     from raftcoord.dramatiq import Broker
