@@ -9,15 +9,8 @@ from typing import Any, Final, get_args
 
 from raftcoord.client.fencing.context import Fences
 from raftcoord.client.fencing.fence import LIFTED
-from raftcoord.objects.store.operations import (
-    PARTS_MAX,
-    Change,
-    Commit,
-    CommitInOrder,
-    Holds,
-    Is,
-    commit_type,
-)
+from raftcoord.objects.store import operations as store
+from raftcoord.objects.store.operations import PARTS_MAX, Commit, CommitInOrder, commit_type
 from raftcoord.objects.variable.operations import CompareAndSet, Get, Set, Update
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
@@ -25,7 +18,10 @@ from raftcoord.protocol.operation import Operation, without_waiting
 type Send = Callable[[Operation[Any]], Awaitable[tuple[int, Any]]]
 
 NO_CHANGE: Final = Commit([], [])
-_CHANGES: Final = (*get_args(Change), Update)  # newer variants are subclasses, and fit into newer commits
+_CHANGES: Final = (
+    *get_args(store.Change),
+    Update,
+)  # newer variants are subclasses, and fit into newer commits
 
 
 async def send_if_held(fences: Fences, send: Send, operation: Operation[Any]) -> tuple[int, Any]:
@@ -60,7 +56,7 @@ async def send_if_held(fences: Fences, send: Send, operation: Operation[Any]) ->
 
 
 async def _compare_and_set(fences: Fences, send: Send, call: CompareAndSet) -> tuple[int, Any]:
-    condition, change = Is(call.name, call.condition), Set(call.name, call.value, call.ttl_ms)
+    condition, change = store.Is(call.name, call.condition), Set(call.name, call.value, call.ttl_ms)
     code, payload = await _commit_if_held(fences, send, CommitInOrder, [condition], [change])
     if code != Code.CONFLICT:
         return code, payload[1 if code else 0] if type(payload) is list else payload
@@ -72,7 +68,7 @@ async def _commit_if_held(
     fences: Fences, send: Send, kind: type[Commit], conditions: list[Any], changes: list[Any]
 ) -> tuple[int, Any]:
     """Send a commit with the grants as its first conditions, and hide those conditions in the response."""
-    code, payload = await send(kind([Holds(fence.hold.fence) for fence in fences] + conditions, changes))
+    code, payload = await send(kind([store.Holds(each.hold.fence) for each in fences] + conditions, changes))
     if not code or type(payload) is not list:
         return code, payload
     index, reason = payload

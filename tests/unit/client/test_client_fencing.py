@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import gc
 import pickle
-import sys
 from functools import partial
 
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
+from raftcoord.client.fencing.locks import LockFence
 from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol.errors import LockLost, OutcomeUnknown
 from tests.support.autojump_loop import let_pass
@@ -124,13 +124,13 @@ async def test_reacquiring_lost_fenced_lock_allows_writes_again(server):
         assert await election.leader() == client.name
 
 
-async def test_fence_spares_earlier_tasks_callbacks_and_service_registration(server):
+async def test_lost_lock_stops_earlier_tasks_but_not_callbacks_or_service_registration(server):
     async with client_of(server) as client:
         variable, service, resume = aio.Variable("x"), aio.Service("web"), asyncio.Event()
 
         async def bystander():
             await resume.wait()
-            return await variable.add()
+            return await outcome(variable.add())
 
         lock = aio.Lock("l", fenced=True, on_lost=variable.add)
         async with aio.Lock("l"):
@@ -141,7 +141,7 @@ async def test_fence_spares_earlier_tasks_callbacks_and_service_registration(ser
         await lose_session(client)
         await let_pass(1)
         resume.set()
-        assert await task == 2
+        assert (await task, await variable.get()) == (LockLost, 1)
         assert await service.addresses() == ["here"]
         await service.leave()
         assert await service.addresses() == []
@@ -181,9 +181,8 @@ async def test_pipelined_write_keeps_fences_of_its_own_call(server):
         with fencing.fenced_by(()):  # as another task would
             await pipeline.set(variable, 1)
             await pipeline.set(variable, 2)
-        await pipeline.set(variable, 3)
-        await outcome(asyncio.gather(lock.release()))
-        assert await outcome(pipeline.flush()) is LockLost
+        assert await outcome(pipeline.set(variable, 3)) is LockLost
+        await pipeline.flush()
         assert await variable.get() == 2
 
 
@@ -196,12 +195,11 @@ async def test_schedule_run_ends_with_fenced_lock(server):
         assert await asyncio.wait_for(outcome(running), 10) is LockLost
 
 
-async def test_write_through_other_client_warns_and_fails_once_loss_is_known(server, caplog):
+async def test_write_through_other_client_fails_once_loss_is_known(server):
     async with client_of(server) as other, client_of(server) as client:
         variable = aio.Variable("x", other)
         await aio.Lock("l", client, fenced=True).acquire()
         assert [await variable.add(), await variable.add()] == [1, 2]
-        assert caplog.text.count("write_not_fenced") == 1
         await lose_session(client)
         assert await outcome(variable.add()) is LockLost
 
@@ -211,14 +209,13 @@ async def test_write_through_other_client_warns_and_fails_once_loss_is_known(ser
     [*(partial(block, fenced=False) for block in BLOCKS.values()), partial(aio.Semaphore, 2, "l")],
     ids=[*BLOCKS, "two leases"],
 )
-async def test_unfenced_block_writes_after_loss(server, caplog, block):
+async def test_unfenced_block_writes_after_loss(server, block):
     async with client_of(server) as client:
         with contextlib.suppress(LockLost):
             async with block():
                 await lose_session(client)
                 await aio.Variable("x").add()
         assert await aio.Variable("x").get(default=None) == 1
-        assert "write_not_fenced" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "multilock", "semaphore", "election"])
@@ -254,13 +251,12 @@ async def test_default_fence_without_handle_ends_after_one_refusal(server, fence
         assert [await outcome(aio.Variable("x").add()) for _ in range(2)] == [LockLost, second]
 
 
-async def test_default_fence_checks_another_client_of_its_cluster_silently(server, caplog):
+async def test_default_fence_checks_another_client_of_its_cluster(server):
     async with client_of(server) as other, client_of(server) as client:
         await (lock := aio.Lock("l", client)).acquire()
         assert await aio.Variable("x", other).add() == 1
         await lose_session(client)
         assert await outcome(aio.Variable("x", other).add()) is LockLost
-        assert "write_not_fenced" not in caplog.text
         assert await outcome(lock.release()) is LockLost
 
 
@@ -287,7 +283,7 @@ async def test_fenced_option_is_pickled_only_if_set(server, kind):
 async def test_failed_and_nested_acquisitions_leave_no_fences_behind(server, kind):
     def count_fences():
         gc.collect()
-        return sum(type(each) is fencing.Fence for each in gc.get_objects())
+        return sum(type(each) is LockFence for each in gc.get_objects())
 
     async with client_of(server), BLOCKS[kind](fenced=True) as lock:
         before = count_fences()
@@ -297,26 +293,18 @@ async def test_failed_and_nested_acquisitions_leave_no_fences_behind(server, kin
         assert count_fences() <= before + 10  # the contexts of pending timers keep a few
 
 
-def test_fence_that_never_came_into_force_is_freed_silently(monkeypatch):
-    errors = []
-    monkeypatch.setattr(sys, "unraisablehook", errors.append)
-    fencing.Fence("lock 'l'")
-    assert not errors
-
-
-async def test_hold_dropped_while_its_session_ends_leaves_no_fence(server, caplog):
+async def test_hold_dropped_while_its_session_ends_leaves_no_fence(server):
     """Another thread can release a hold after the client has listed the holds to report as lost."""
     async with client_of(server) as client:
         lock = aio.Lock("l")
         client.core.call_when_lost("earlier", lambda _: lock._holdings.forget(lock._hold))
         await lock.acquire()
         await lose_session(client)
-        await aio.Variable("x").add()
-        assert "write_not_fenced" not in caplog.text
+        assert await aio.Variable("x").add() == 1
 
 
 @every_block
-async def test_first_write_that_bypasses_lost_fence_warns(server, caplog, block):
+async def test_lost_lock_with_fenced_true_stops_its_client_after_its_task_has_ended(server, block):
     async with client_of(server) as client:
         variable = aio.Variable("x")
 
@@ -326,13 +314,10 @@ async def test_first_write_that_bypasses_lost_fence_warns(server, caplog, block)
         await asyncio.gather(start())
         await variable.add()
         await lose_session(client)
-        await variable.get()
-        assert "write_not_fenced" not in caplog.text
-        assert [await variable.add(), await variable.add()] == [2, 3]
-        assert caplog.text.count("tx.hold(lock)") == 1
+        assert (await outcome(variable.add()), await variable.get()) == (LockLost, 1)
 
 
-async def test_explicit_hold_protects_election_won_in_another_task(server, caplog):
+async def test_explicit_hold_protects_election_won_in_another_task(server):
     async with client_of(server) as client:
         election, variable = aio.Election("l", fenced=True), aio.Variable("x")
 
@@ -350,11 +335,10 @@ async def test_explicit_hold_protects_election_won_in_another_task(server, caplo
             await client.transact(write)
         assert (caught.value.applied, await outcome(election.resign())) == ("no", LockLost)
         assert await variable.add() == 2
-        assert "write_not_fenced" not in caplog.text
 
 
 @every_block
-async def test_new_grant_supersedes_only_inherited_fence_of_same_lock(server, caplog, block):
+async def test_new_grant_supersedes_only_inherited_fence_of_same_lock(server, block):
     resume = asyncio.Event()
 
     async def child():
@@ -372,7 +356,6 @@ async def test_new_grant_supersedes_only_inherited_fence_of_same_lock(server, ca
                 await lose_session(client)
         resume.set()
         assert await task == [LockLost, 1, LockLost]
-        assert "write_not_fenced" not in caplog.text
 
 
 async def test_lock_lost_says_whether_write_may_have_taken_effect(server):

@@ -1,14 +1,15 @@
 """The work that group calls, typed updates and inherited fences do for each thing that they pass over."""
 
-import asyncio
 import contextlib
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import fencing, typed_values
+from raftcoord.client import typed_values
+from raftcoord.client.fencing import context as fencing
 from raftcoord.objects.queue import operations as ops
 from raftcoord.objects.queue.client import listed
 from raftcoord.objects.queue.client.declarations import put_operation
@@ -80,12 +81,22 @@ async def test_listing_a_group_decodes_only_its_items(tmp_path):
     assert calls.count(listed.QueueItem.__init__.__code__) == 1
 
 
-async def test_child_task_does_not_check_distinct_locks_for_a_later_grant(tmp_path):
-    async def fences_of_a_write():
+async def test_cost_of_a_lock_and_a_write_does_not_grow_with_the_held_locks(tmp_path):
+    async def costs(name):
         with python_calls() as calls:
-            return fencing.for_write(), calls
+            await (lock := aio.Lock(name)).acquire()
+            await aio.Variable("x").set(1)
+            await pipeline.set(aio.Variable("x"), 1)
+            await pipeline.flush()
+            await lock.release()
+        return sum("fencing" in Path(code.co_filename).parts[-2] for code in calls if "/" in code.co_filename)
 
-    async with connected(tmp_path), aio.Lock("a"), aio.Lock("b"):
-        fences, calls = await asyncio.create_task(fences_of_a_write())
-    assert len(fences) == 2
-    assert fencing.Fence.is_superseded.__code__ not in calls
+    async with connected(tmp_path) as client, client.pipeline() as pipeline:
+        held, counts = [], []
+        for count in (20, 200):
+            while len(held) < count:
+                held.append(aio.Lock(len(held)))
+                await held[-1].acquire()
+            await costs("first")
+            counts.append((await costs("measured"), len(fencing.current.get().fences)))
+    assert counts[0] == counts[1] > (0, 0)

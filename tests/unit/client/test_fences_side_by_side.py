@@ -6,7 +6,8 @@ import contextvars
 import pytest
 
 from raftcoord import LockLost, SessionLost, aio
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
+from raftcoord.client.fencing import writes
 from tests.support.autojump_loop import let_pass
 from tests.support.fenced_writes import client_of, outcome
 from tests.support.server_harness import serving
@@ -29,16 +30,17 @@ def lose_session_during_next_write(client):
 
 
 async def test_release_of_one_lock_leaves_its_owner_fenced_by_the_other_in_any_context(server):
-    async with client_of(server), aio.Lock("outer"):
+    async with client_of(server) as client, aio.Lock("outer"):
         async with aio.Lock("inner"):
             pass
-        assert [fence.what for fence in contextvars.Context().run(fencing.for_write)] == ["lock 'outer'"]
+        fences = contextvars.Context().run(writes.for_write, client.core)
+        assert [fence.what for fence in fences] == ["lock 'outer'"]
 
 
 async def test_buffered_write_of_a_released_lock_fails_with_its_session(server):
     async with client_of(server) as client:
         async with aio.Lock("l"):
-            fences = fencing.for_write()
+            fences = writes.for_write(client.core)
         lose_session_during_next_write(client)
         with fencing.fenced_by(fences):
             assert await add() is SessionLost
@@ -48,7 +50,7 @@ async def test_buffered_write_of_a_released_lock_fails_with_its_session(server):
 @pytest.mark.parametrize("fails", [False, True])
 async def test_lock_that_a_job_leaves_held_does_not_fence_the_next_job(rig, fails):
     def handler(claim):
-        counts.append(len(fencing.for_write()))
+        counts.append(len(fencing.current.get().fences))
         locks.append(lock := rig.api.Lock(claim.value, rig.worked.client))
         lock.acquire()
         assert not fails

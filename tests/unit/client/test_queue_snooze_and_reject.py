@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftcoord import InconsistentOptions, LockLost, NotHolder, OutcomeUnknown, UnsupportedVersion, aio
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
 from raftcoord.objects.queue import operations as ops
 from tests.support.autojump_loop import let_pass
 from tests.support.fenced_writes import client_of
@@ -82,18 +82,18 @@ async def test_job_is_still_fenced_after_a_refusal_and_can_end_otherwise(rig, fa
     def blocking(claim):
         with pytest.raises(InconsistentOptions, match="ttl"):
             claim.snooze("2h")
-        fences.append(len(fencing.for_write()))
+        fences.append(len(fencing.current.get().fences))
         if fallback == "reject":
             claim.reject("too late")
-            fences.append(len(fencing.for_write()))
+            fences.append(len(fencing.current.get().fences))
 
     async def awaiting(claim):
         with pytest.raises(InconsistentOptions, match="ttl"):
             await claim.snooze("2h")
-        fences.append(len(fencing.for_write()))
+        fences.append(len(fencing.current.get().fences))
         if fallback == "reject":
             await claim.reject("too late")
-            fences.append(len(fencing.for_write()))
+            fences.append(len(fencing.current.get().fences))
 
     fences, before = [], set(fencing.in_force)
     await aio.Queue("jobs", client=rig.jobs.client, dead_letter="dead").put(0, ttl="1h", group="anna")

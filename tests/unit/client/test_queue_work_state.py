@@ -10,7 +10,8 @@ import weakref
 import pytest
 
 import raftcoord
-from raftcoord.client import fencing, logs
+from raftcoord.client import logs
+from raftcoord.client.fencing import context as fencing
 from raftcoord.objects.queue.client import work as work_module
 from tests.support.autojump_loop import let_pass, until
 
@@ -93,7 +94,7 @@ async def test_only_an_inline_job_has_a_copy_of_the_callers_context(rig, concurr
 @blocking_only
 async def test_job_in_a_thread_has_the_callers_client_and_fence(rig):
     def handler(claim):
-        seen.append((raftcoord.Variable("x").client, len(fencing.for_write())))
+        seen.append((raftcoord.Variable("x").client, len(fencing.current.get().fences)))
 
     def run():
         with raftcoord.Client(rig.server.config.listen) as client, raftcoord.Lock("worker"):

@@ -12,7 +12,8 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client import fencing
+from raftcoord.client.fencing import context as fencing
+from raftcoord.client.fencing import writes
 from raftcoord.objects.lock import operations as locks
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, SessionLost
 from raftcoord.protocol.sessions import CloseSession
@@ -223,9 +224,9 @@ async def test_fenced_nested_block_flushes_its_writes_and_lifts_its_fence(server
         async with aio.RWLock("t", fenced=False).read(), client.pipeline() as pipeline:
             writer = await start_writer()
             async with aio.RWLock("t", fenced=True).read():
-                (fence,) = fencing.for_write()
+                (fence,) = writes.for_write(client.core)
                 await pipeline.set(variable, 1)
-            assert (await variable.get(default=None), fence.is_in_force) == (1, False)
+            assert (await variable.get(default=None), fence.stage.name) == (1, "LIFTED")
         await writer
 
 
@@ -235,7 +236,7 @@ async def test_shared_grant_outlasts_the_flush_of_a_cancelled_exit(server):
         async with aio.RWLock("t", fenced=False).read() as table:
             writer = await start_writer()
             inner = await entered(aio.RWLock("t", fenced=True).read())
-            fencing.for_buffered_write(table.client.core, flushed.wait)
+            writes.for_buffered_write(table.client.core, flushed.wait)
             assert await waits(leave(inner))
         assert await table.status() == (0, 1, 1)
         flushed.set()
@@ -275,7 +276,8 @@ async def test_nested_read_shares_the_grant_if_no_leader_responds(client):
 @threaded(answers=CONTENDED)
 def test_fence_of_a_threads_nested_block_reaches_copies_of_its_context(client):
     with raftcoord.RWLock("t", client, fenced=False).read(), raftcoord.RWLock("t", client).read():
-        assert len(contextvars.copy_context().run(client.run, asyncio.to_thread(fencing.for_write))) == 1
+        state = contextvars.copy_context().run(client.run, asyncio.to_thread(fencing.current.get))
+        assert len(state.fences) == 1
 
 
 @pytest.mark.slow
