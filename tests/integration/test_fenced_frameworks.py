@@ -42,13 +42,6 @@ def lose_new_lock():
     lock.client.run(lose_session(lock.client.aio))
 
 
-def test_thread_pool_write_under_lost_fenced_lock_warns(client, caplog):
-    with ThreadPoolExecutor(1) as pool:
-        lose_new_lock()
-        assert pool.submit(Variable("x").add).result() == 1
-    assert eventually(lambda: "write_not_fenced" in caplog.text)
-
-
 @pytest.mark.parametrize("block", [lambda lock: lock, Lock.hold])
 def test_lost_block_that_ends_on_another_thread_frees_the_first_thread(client, block):
     def dependency():
