@@ -89,9 +89,9 @@ async def test_cost_of_a_lock_and_a_write_does_not_grow_with_the_held_locks(tmp_
             await pipeline.set(aio.Variable("x"), 1)
             await pipeline.flush()
             await lock.release()
-        return sum("fencing" in Path(code.co_filename).parts[-2] for code in calls if "/" in code.co_filename)
+        return sum(Path(code.co_filename).parent.name == "fencing" for code in calls)
 
-    async with connected(tmp_path) as client, client.pipeline() as pipeline:
+    async with connected(tmp_path), aio.get_client().pipeline() as pipeline:
         held, counts = [], []
         for count in (20, 200):
             while len(held) < count:

@@ -98,7 +98,8 @@ async def test_job_is_still_fenced_after_a_refusal_and_can_end_otherwise(rig, fa
     fences, before = [], set(fencing.in_force)
     await aio.Queue("jobs", client=rig.jobs.client, dead_letter="dead").put(0, ttl="1h", group="anna")
     await rig.work(blocking if rig.is_blocking else awaiting, as_is=True, timeout=0)
-    assert (await rig.left(), fencing.in_force <= before) == ({}, True)
+    assert await rig.left() == {}
+    assert fallback == "reject" or fencing.in_force <= before  # a rejected job's leftovers stay fenced
     dead = await (await rig.jobs.dead_letters()).qsize()
     assert (fences, dead) == (([1, 0], 1) if fallback == "reject" else ([1], 0))
 
