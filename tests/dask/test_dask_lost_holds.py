@@ -54,6 +54,8 @@ def test_only_a_hold_of_the_running_task_ends_its_wait(one_thread, end_waiters_s
     def outcome(**options):
         task = one_thread.submit(take, pure=False, **options)
         end_waiters_session(name)
+        if options:  # until the task ends, its lost lock also stops this thread, which shares its client
+            task.exception(60)
         Queue(name).put("item")
         return task.exception(60) or task.result()
 
@@ -100,7 +102,8 @@ def test_only_actors_of_one_class_share_a_loss(one_thread, end_waiters_session, 
     holder.acquire(f"{name}-held").result(60)
     call = other.take(name)
     end_waiters_session(name)
-    Queue(name).put("item")
+    if outcome == "item":  # otherwise the lost lock also stops this thread, which shares its client
+        Queue(name).put("item")
     assert call.result(60) == outcome
 
 

@@ -18,10 +18,7 @@ from raftcoord.protocol.operation import Operation, without_waiting
 type Send = Callable[[Operation[Any]], Awaitable[tuple[int, Any]]]
 
 NO_CHANGE: Final = Commit([], [])
-_CHANGES: Final = (
-    *get_args(store.Change),
-    Update,
-)  # newer variants are subclasses, and fit into newer commits
+_CHANGES: Final = (*get_args(store.Change), Update)  # newer variants are subclasses, and fit newer commits
 
 
 async def send_if_held(fences: Fences, send: Send, operation: Operation[Any]) -> tuple[int, Any]:

@@ -18,6 +18,7 @@ from raftcoord.client.background import start_background
 from raftcoord.client.call_owner import Owner
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import CLOSE_TIMEOUT_S, Core, log_unconfirmed
+from raftcoord.client.fencing.locks import regroup
 from raftcoord.client.hold import Hold
 from raftcoord.client.session.state import ClientSession
 from raftcoord.objects.lock import operations as lock
@@ -72,6 +73,7 @@ def _give_up(client: AsyncClientBase, core: Core, holds: list[Hold]) -> list[Ope
     for hold in holds:
         force_setattr(hold, "session", ended)
         core.forget(hold)
+    regroup(core)
     return releases
 
 
