@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from raftcoord import aio
-from raftcoord.client.hold import Hold
+from raftcoord.client.grants.hold import Hold
 from raftcoord.client.lease_handle import LeaseHandle
 from simulator.programs import Program, SyncAdapter
 

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.core import Core
-from raftcoord.client.follower_reads import READ_TIMEOUT_S, FollowerReads
-from raftcoord.client.hold import Hold
+from raftcoord.client.grants.hold import Hold
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.reads.follower_reads import READ_TIMEOUT_S, FollowerReads
 from raftcoord.client.session.call import UNANSWERED, Call, State
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.token_source import TokenSource

@@ -24,12 +24,13 @@ from unittest import mock
 
 from raftcoord.admin import admin, backup, discovery, observer, resolving
 from raftcoord.cli.app import run
-from raftcoord.client import default_name, handle
+from raftcoord.client import handle
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.current import spawn
+from raftcoord.client.process import default_name
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
-from raftcoord.objects.queue.client import last_failure
+from raftcoord.objects.queue.handles import last_failure
 from raftcoord.protocol.authentication import Credential
 from raftcoord.runtime.system import sockets as system_sockets
 from raftcoord.runtime.threads import map_in_threads, start_thread

@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client.call_owner import current_owner
+from raftcoord.client.process.call_owner import current_owner
 from raftcoord.runtime import Runtime
 from raftcoord.sync.handle import SyncHandle
 from raftcoord.sync.thread_calls import Submitted, ThreadCall

@@ -17,7 +17,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from raftcoord.client import client
-from raftcoord.client.leaks import unclosed_clients
+from raftcoord.client.process.leaks import unclosed_clients
 from raftcoord.local.ports import ReservedPort
 from raftcoord.sync import client as sync_client
 from tests.support import expected_leaks, strict_run

@@ -26,7 +26,7 @@ from benchmarks.harness.figures import Figure, Series
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, Operation

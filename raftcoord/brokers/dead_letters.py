@@ -9,8 +9,8 @@ from typing import Any, Unpack
 
 from raftcoord import RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.quota import using_reserve
-from raftcoord.client.logs import get_logger
-from raftcoord.objects.queue.client.declarations import ItemOptions
+from raftcoord.client.process.logs import get_logger
+from raftcoord.objects.queue.handles.declarations import ItemOptions
 
 logger = get_logger(__name__)
 

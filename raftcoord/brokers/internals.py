@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any
 
-from raftcoord.client.logs import warn_changed
+from raftcoord.client.process.logs import warn_changed
 from raftcoord.fork_guard import importing
 
 

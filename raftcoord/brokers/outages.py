@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from raftcoord.client.fencing import FencedLockLost
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 from raftcoord.protocol.errors import ClientClosed, Indeterminate, NotApplied, RaftcoordError
 
 logger = get_logger(__name__)

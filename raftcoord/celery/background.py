@@ -20,8 +20,8 @@ from typing import Any, Final, TypeAlias
 
 from raftcoord.celery import quota
 from raftcoord.celery.patching import backend_patches, broker_patches
-from raftcoord.client import forking
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process import forking
+from raftcoord.client.process.logs import get_logger
 from raftcoord.sync.loop_thread import is_exiting
 
 logger = get_logger(__name__)

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.client.logs import warn_changed
+from raftcoord.client.process.logs import warn_changed
 
 
 @functools.cache

@@ -20,7 +20,7 @@ from kombu.exceptions import OperationalError
 from raftcoord import StoreFull
 from raftcoord.brokers.quota import using_reserve
 from raftcoord.celery.control import is_control_exchange
-from raftcoord.client import forking
+from raftcoord.client.process import forking
 from raftcoord.fork_guard import importing
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from raftcoord import Client, Queue, StoreFull, Variable, aio
-from raftcoord.objects.variable.cleanup_handle import delete_in_background
+from raftcoord.objects.variable.cleanup import delete_in_background
 
 QUEUES: Final = "queues/"
 TEMPORARY_MS: Final = 3_600_000  # idle TTL of a temporary queue that has no `expires`

@@ -19,7 +19,7 @@ from raftcoord.brokers.internals import check_names
 from raftcoord.celery.main_loop import fail_without_running
 from raftcoord.celery.patching import wrap
 from raftcoord.celery.transport import Channel
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 
 logger = get_logger(__name__)
 

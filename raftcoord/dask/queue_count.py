@@ -19,7 +19,7 @@ import hashlib
 from typing import Final
 
 from raftcoord import aio
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 from raftcoord.dask.names import TAG, Record
 from raftcoord.dask.queue import StoredQueue
 from raftcoord.objects.variable.handle import read_for_update

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
-from raftcoord.client import green
+from raftcoord.client.process import green
 
 _NATIVE_THREADS_MAX: Final = 32  # further jobs wait
 

@@ -6,7 +6,7 @@ Only directed scenarios, such as `stale_read_ages`, use it.
 from typing import Final
 
 from raftcoord import aio
-from raftcoord.objects.client.names_handle import NameListing
+from raftcoord.objects.client.names import NameListing
 from simulator.caller import Caller
 from simulator.kind import Call
 from simulator.records import succeeded

@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord import aio
-from raftcoord.objects.client.names_handle import NameListing
-from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.objects.client.names import NameListing
+from raftcoord.objects.client.watch import Watch
 from raftcoord.objects.latch.operations import Delete as DeleteLatch
 from raftcoord.objects.semaphore.operations import Close as CloseSemaphore
 from raftcoord.objects.store import operations as ops

@@ -14,8 +14,8 @@ from types import ModuleType
 from typing import Final, NamedTuple
 from unittest import mock
 
-from raftcoord.client import follower_reads
 from raftcoord.client.net import connection as client_link
+from raftcoord.client.reads import follower_reads
 from raftcoord.client.session import dispatcher, feeds, keepalive, send_queue, state
 from raftcoord.machine import (
     context,
@@ -33,10 +33,10 @@ from raftcoord.machine import (
 )
 from raftcoord.machine import serving as serving_budget
 from raftcoord.members import address_book
-from raftcoord.objects.client import pipeline_sender_handle
+from raftcoord.objects.client import pipeline_sender
 from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import options
-from raftcoord.objects.queue.client import declarations
+from raftcoord.objects.queue.handles import declarations
 from raftcoord.objects.queue.replica import chunked_deque, multi_queue, parking, queue, serving, storage
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
@@ -144,10 +144,10 @@ RARE_BOUNDS: Final[dict[str, Bound]] = {
 
 # Only for the directed scenario that uses pipelines.
 PIPELINE_BOUNDS: Final[dict[str, Bound]] = {
-    "pipeline_writes": Bound(pipeline_sender_handle, "WRITES_MAX", (1, 8)),
-    "pipeline_bytes": Bound(pipeline_sender_handle, "BYTES_MAX", (1, 300)),
-    "pipeline_request_writes": Bound(pipeline_sender_handle, "REQUEST_WRITES_MAX", (1, 5)),
-    "pipeline_request_bytes": Bound(pipeline_sender_handle, "REQUEST_BYTES_MAX", (1, 200)),
+    "pipeline_writes": Bound(pipeline_sender, "WRITES_MAX", (1, 8)),
+    "pipeline_bytes": Bound(pipeline_sender, "BYTES_MAX", (1, 300)),
+    "pipeline_request_writes": Bound(pipeline_sender, "REQUEST_WRITES_MAX", (1, 5)),
+    "pipeline_request_bytes": Bound(pipeline_sender, "REQUEST_BYTES_MAX", (1, 200)),
 }
 
 # Only for the directed scenario whose subscribers keep up with their topics.

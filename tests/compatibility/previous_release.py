@@ -27,8 +27,37 @@ from tests.compatibility.release_records import ACCEPTED, matches
 SUITES: Final = ["tests/chaos", "tests/http_api", "tests/integration", "tests/unit/cli"]
 PLUGINS: Final = ["sampling", "expected_leaks"]
 GOLDEN_FILE: Final = "tests/integration/snapshots/cli.txt"
-# Internal modules that the release's tests may import, and their present names.
-MOVED: Final[dict[str, str]] = {}
+# The internal modules and packages of the release that have moved, and their present names.
+MOVED: Final = {
+    "client.hold": "client.grants.hold",
+    "client.holdings": "client.grants.holdings",
+    "client.releases": "client.grants.releases",
+    "client.batches": "client.values.batches",
+    "client.typed_values": "client.values.typed_values",
+    "client.follower_reads": "client.reads.follower_reads",
+    "client.stale_reads": "client.reads.stale_reads",
+    "client.watches": "client.reads.watches",
+    "client.call_owner": "client.process.call_owner",
+    "client.default_name": "client.process.default_name",
+    "client.event_loop": "client.process.event_loop",
+    "client.forking": "client.process.forking",
+    "client.green": "client.process.green",
+    "client.leaks": "client.process.leaks",
+    "client.logs": "client.process.logs",
+    "client.user_code": "client.process.user_code",
+    "objects.client.names_handle": "objects.client.names",
+    "objects.client.pipeline_handle": "objects.client.pipeline",
+    "objects.client.pipeline_sender_handle": "objects.client.pipeline_sender",
+    "objects.client.transaction_handle": "objects.client.transaction",
+    "objects.client.watch_handle": "objects.client.watch",
+    "objects.lock.announcement_handle": "objects.lock.announcement",
+    "objects.lock.read_blocks_handle": "objects.lock.read_blocks",
+    "objects.store.holders_handle": "objects.store.holders",
+    "objects.variable.cleanup_handle": "objects.variable.cleanup",
+    "objects.client.exit_handle": "objects.client.at_exit",
+    "objects.variable.cache_handle": "objects.variable.cached_reads",
+    "objects.queue.client": "objects.queue.handles",
+}
 # The changelog's upgrade steps, as replacements in a file of the current package or of the release's tests.
 UPGRADE_STEPS: Final[dict[str, tuple[str, str]]] = {
     "tests/integration/test_mistaken_calls.py": (  # annotations are no longer strings
@@ -96,14 +125,31 @@ def compare(tree: Path, package: Path, tests: list[str], options: list[str], acc
     return 1 if differences else 0
 
 
-def copy_package(tree: Path) -> Path:
-    """Return a copy of the package, in which each former name in `MOVED` is an alias of its module."""
+def with_former_names(tree: Path) -> Path:
+    """Return a copy of the package in which each module in `MOVED` has its former name again."""
     package: Path = shutil.copytree(ROOT / "raftcoord", tree.with_name("current"))
     for old, new in MOVED.items():
-        alias = package.joinpath(*old.split(".")[1:]).with_suffix(".py")
-        alias.parent.mkdir(parents=True, exist_ok=True)
-        alias.write_text(f"import importlib, sys\nsys.modules[__name__] = importlib.import_module({new!r})\n")
+        source, target = (package.joinpath(*name.split(".")) for name in (new, old))
+        suffix = "" if source.is_dir() else ".py"
+        source.with_suffix(suffix).rename(target.with_suffix(suffix))
+    for file in package.rglob("*.py"):
+        text = re.sub(r"(?m)^( *from \S+ import) ([\w, ]+)$", one_import_per_line, file.read_text("utf-8"))
+        for old, new in MOVED.items():
+            text = re.sub(rf"\braftcoord\.{new}\b", f"raftcoord.{old}", text)
+            (old_home, _, old_name), (home, _, name) = old.rpartition("."), new.rpartition(".")
+            text = re.sub(
+                rf"(?m)from raftcoord\.{home} import {name}(?: as (\w+))?$",
+                lambda found, home=old_home, old=old_name, new=name: (
+                    f"from raftcoord.{home} import {old} as {found[1] or new}"
+                ),
+                text,
+            )
+        file.write_text(text, "utf-8")
     return package
+
+
+def one_import_per_line(found: re.Match[str]) -> str:
+    return "\n".join(f"{found[1]} {name}" for name in found[2].split(", "))
 
 
 def apply_upgrade_steps(tree: Path, package: Path) -> None:
@@ -160,7 +206,7 @@ def main() -> int:
         subprocess.run(["git", "-C", tree, "checkout", "--quiet", "--detach", PUBLISHED[release]], check=True)
         print(f"Running the tests of {release} on the current package:", flush=True)
         sample = [f"--sample-share={arguments.share}", f"--sample-seed={arguments.seed}"]
-        package = copy_package(tree)
+        package = with_former_names(tree)
         apply_upgrade_steps(tree, package)
         define_deleted_names(tree, package)
         return compare(tree, package, [*sample, *arguments.tests], options, accepted)

@@ -15,7 +15,7 @@ import pytest
 import raftcoord
 from raftcoord import CallTimeout, ClientClosed, ClientState, aio
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.objects.client.watch import Watch
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -241,8 +241,8 @@ def test_kombu_treats_session_end_as_recoverable_connection_error(cluster, conne
 
 
 _ENDS_AT_ONCE = """
-import sys, kombu, raftcoord.celery, raftcoord.objects.queue.client.acks
-raftcoord.objects.queue.client.acks.LINGER_S = 3600
+import sys, kombu, raftcoord.celery, raftcoord.objects.queue.handles.acks
+raftcoord.objects.queue.handles.acks.LINGER_S = 3600
 kombu.Connection(sys.argv[1]).SimpleQueue("q").get_nowait().ack()
 """
 

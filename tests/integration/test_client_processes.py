@@ -333,10 +333,10 @@ def write_late():
 
 from raftcoord import *
 if "False" in sys.argv[2]:
-    from raftcoord.objects.client import exit_handle
+    from raftcoord.objects.client import at_exit
     async def list_nothing(variables, namespace):
         pass
-    exit_handle._EphemeralVariables.delete_all = list_nothing
+    at_exit._EphemeralVariables.delete_all = list_nothing
 Client(sys.argv[1], namespace=sys.argv[2], session_ttl="1m")
 inside = threading.Event()
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 HEAD = """
     import ctypes, os, signal, sys, threading, time, warnings
     import raftcoord
-    from raftcoord.client import forking
+    from raftcoord.client.process import forking
 
     warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
     sys.setswitchinterval(100)  # a request for the GIL must not be pending in the child
@@ -134,7 +134,7 @@ def test_atfork_handler_registered_before_import_can_use_client(cluster: LocalCl
 def test_child_warns_only_if_forked_in_c_during_lazy_import(name: str) -> None:
     source = f"""
         def pause(event, arguments):
-            if event == "import" and arguments[0] == "raftcoord.objects.queue.client.handle":
+            if event == "import" and arguments[0] == "raftcoord.objects.queue.handles.handle":
                 is_importing.set()
                 may_continue.wait()
 

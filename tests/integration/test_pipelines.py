@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftcoord import Client, LocalCluster, OutcomeUnknown, Pub, Queue, Sub, Variable
-from raftcoord.objects.client import pipeline_sender_handle
+from raftcoord.objects.client import pipeline_sender
 
 
 @dataclass
@@ -43,7 +43,7 @@ def test_sync_pipeline_sends_writes_without_flush(client: Client) -> None:
 def test_pipeline_shared_by_threads_keeps_per_thread_order(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline_sender_handle, "WRITES_MAX", 100)
+    monkeypatch.setattr(pipeline_sender, "WRITES_MAX", 100)
     queue = Queue[tuple[int, int]]("shared", client=client)
 
     def put(thread: int) -> None:

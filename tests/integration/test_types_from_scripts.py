@@ -10,14 +10,14 @@ import msgspec
 import pytest
 
 from raftcoord import WrongType
-from raftcoord.client.typed_values import TypedCodec, _new_converter
+from raftcoord.client.values.typed_values import TypedCodec, _new_converter
 from raftcoord.protocol.values import pack_value
 from tests.support.scripts import run_script
 
 SCRIPT = """
     import dataclasses, enum, subprocess, sys, typing
     import cloudpickle
-    from raftcoord.client.typed_values import TypedCodec
+    from raftcoord.client.values.typed_values import TypedCodec
 
     T = typing.TypeVar("T")
 

@@ -17,7 +17,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.timeouts import Timeout
-from raftcoord.client.typed_values import T
+from raftcoord.client.values.typed_values import T
 from raftcoord.protocol.errors import Rejected
 from raftcoord.protocol.values import Name
 
@@ -101,10 +101,10 @@ SYNC = '''
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, overload
 
-from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.handle import each_of
+from raftcoord.client.process.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
-from raftcoord.client.typed_values import T
+from raftcoord.client.values.typed_values import T
 from raftcoord.objects.bell import handle
 from raftcoord.objects.bell.handle import LOUD, BellStatus
 from raftcoord.protocol.public import public

@@ -43,7 +43,7 @@ def test_package_names_every_module_that_it_loads_by_name() -> None:
     ]
     assert {file for file, module in loads if module is None} == COMPUTED.keys()
     ours = {module for _, module in loads if module and module.startswith("raftcoord.")}
-    assert "raftcoord.objects.client.exit_handle" in ours
+    assert "raftcoord.objects.client.at_exit" in ours
     assert ours - imported(sources[Path("__init__.py")]) == set(), "import them in raftcoord/__init__.py"
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from raftcoord.objects.queue.client.last_failure import reason_of
+from raftcoord.objects.queue.handles.last_failure import reason_of
 from simulator.os_patches import with_os_patches
 
 pytestmark = pytest.mark.slow

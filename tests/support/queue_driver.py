@@ -3,7 +3,7 @@
 from collections import Counter
 
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.replica.items import PARKED_MS, group_of
 from raftcoord.protocol.errors import Code

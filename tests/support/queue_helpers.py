@@ -7,7 +7,7 @@ import pytest
 
 from raftcoord import NoAnswer, aio
 from raftcoord.client.timeouts import CANCEL_GRACE_S
-from raftcoord.objects.queue.client.batch import REQUEUED
+from raftcoord.objects.queue.handles.batch import REQUEUED
 from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.runtime import Runtime
 from tests.support.autojump_loop import LoopClock

@@ -19,7 +19,7 @@ from raftcoord.cli.options import address_option, connected_client, given_comman
 from raftcoord.cli.output import echo, echo_best_effort, printed_name
 from raftcoord.client.addresses import namespace_from_environment
 from raftcoord.console.texts import count_text
-from raftcoord.objects.client.names_handle import KINDS, checked_prefix
+from raftcoord.objects.client.names import KINDS, checked_prefix
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.runtime.tasks import start_background

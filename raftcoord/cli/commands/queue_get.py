@@ -21,8 +21,8 @@ from raftcoord.cli.output import echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader, is_file_output
 from raftcoord.cli.values import print_value, print_values
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by, set_receipt
-from raftcoord.client.typed_values import unpack_all
-from raftcoord.objects.queue.client.handle import Queue as AsyncQueue
+from raftcoord.client.values.typed_values import unpack_all
+from raftcoord.objects.queue.handles.handle import Queue as AsyncQueue
 from raftcoord.objects.queue.operations import ALL, Get
 from raftcoord.protocol.values import unpack_value
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
-from raftcoord.client import forking
+from raftcoord.client.process import forking
 from raftcoord.client.session.interface import LoopCore
 
 

@@ -4,8 +4,8 @@ import asyncio
 from typing import Final
 
 from raftcoord.client.addresses import Addresses, KnownReplicas
-from raftcoord.client.logs import get_logger
 from raftcoord.client.net.file_reader import start_thread
+from raftcoord.client.process.logs import get_logger
 
 READ_WAIT_S: Final = 1.0  # a slower read goes on, and the next call gets its result
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from raftcoord.client import green
+from raftcoord.client.process import green
 from raftcoord.protocol.addresses import join_address, parse_address
 from raftcoord.runtime import LoopNetwork, Network
 from raftcoord.runtime.lookups import ENDPOINTS_MAX, Lookups

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 from raftcoord.protocol.operation import Needs, Operation, name_of
 from raftcoord.protocol.permissions import path_of, required_permissions
 

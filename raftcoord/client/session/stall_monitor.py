@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 from raftcoord.client.session.call import Call
 from raftcoord.client.session.holder_lookups import HolderLookups, describe, keys_of, list_clients, sources
 from raftcoord.client.session.interface import SessionAccess

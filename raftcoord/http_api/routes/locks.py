@@ -21,7 +21,7 @@ from raftcoord.http_api.routes.base import (
 )
 from raftcoord.objects.limit.operations import PERIODS_MAX, BucketOptions, Period, Permits, TakeMapped
 from raftcoord.objects.lock import operations as lock
-from raftcoord.objects.lock.announcement_handle import leader_value
+from raftcoord.objects.lock.announcement import leader_value
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variable

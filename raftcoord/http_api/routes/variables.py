@@ -26,7 +26,7 @@ from raftcoord.http_api.routes.base import (
     Wait,
     WriteCall,
 )
-from raftcoord.objects.client.names_handle import checked_prefix
+from raftcoord.objects.client.names import checked_prefix
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code

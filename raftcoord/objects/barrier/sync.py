@@ -3,8 +3,8 @@
 
 from typing import Any, overload
 
-from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.handle import accepts_name_first
+from raftcoord.client.process.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier import handle
 from raftcoord.objects.barrier.handle import BarrierStatus

@@ -5,18 +5,18 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.client.typed_values import T
-from raftcoord.objects.client.pipeline_handle import add_write, end_block, publish_write, put_write
-from raftcoord.objects.client.pipeline_sender_handle import Backlog, Write
+from raftcoord.client.values.typed_values import T
+from raftcoord.objects.client.pipeline import add_write, end_block, publish_write, put_write
+from raftcoord.objects.client.pipeline_sender import Backlog, Write
 from raftcoord.objects.client.sync_transaction import aio_of
-from raftcoord.objects.queue.client.declarations import ItemOptions
+from raftcoord.objects.queue.handles.declarations import ItemOptions
 from raftcoord.objects.variable.handle import checked_number, set_operation
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol.public import public
 from raftcoord.sync.loop_thread import loop_thread
 
 if TYPE_CHECKING:
-    from raftcoord.objects.queue.client.sync import Queue
+    from raftcoord.objects.queue.handles.sync import Queue
     from raftcoord.objects.topic.sync import Pub
     from raftcoord.objects.variable.sync import Variable
     from raftcoord.sync.client import SyncClientBase

@@ -13,11 +13,11 @@ import threading
 from asyncio.events import _get_running_loop
 from typing import Any
 
-from raftcoord.client import forking, green
 from raftcoord.client.addresses import Addresses
 from raftcoord.client.callbacks import Callback
 from raftcoord.client.core import Core
 from raftcoord.client.current.cores import Cores
+from raftcoord.client.process import forking, green
 from raftcoord.client.session.interface import LoopCore
 from raftcoord.client.states import ClientState
 from raftcoord.objects.client.handle import Client

@@ -1,5 +1,5 @@
 """Data that releases up to 0.3.0 stored, such as pickles, names this module."""
 
-from raftcoord.objects.queue.client.group_handle import QueueGroup
+from raftcoord.objects.queue.handles.group_handle import QueueGroup
 
 __all__ = ["QueueGroup"]

@@ -1,5 +1,5 @@
 """Data that releases up to 0.3.0 stored, such as pickles, names this module."""
 
-from raftcoord.objects.queue.client.handle import Queue
+from raftcoord.objects.queue.handles.handle import Queue
 
 __all__ = ["Queue"]

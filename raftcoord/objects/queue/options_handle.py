@@ -1,5 +1,5 @@
 """Data that releases up to 0.3.0 stored, such as pickles, names this module."""
 
-from raftcoord.objects.queue.client.declarations import InconsistentOptions
+from raftcoord.objects.queue.handles.declarations import InconsistentOptions
 
 __all__ = ["InconsistentOptions"]

@@ -37,8 +37,8 @@ def test_mutation_project_names_only_existing_paths() -> None:
 
 
 def test_mutation_leaves_out_generated_modules_but_not_similar_names() -> None:
-    assert RAFTCOORD.why_left_out("raftcoord/objects/queue/client/sync.py") == "generated"
-    assert RAFTCOORD.why_left_out("raftcoord/objects/queue/client/sync_base.py") is None
+    assert RAFTCOORD.why_left_out("raftcoord/objects/queue/handles/sync.py") == "generated"
+    assert RAFTCOORD.why_left_out("raftcoord/objects/queue/handles/sync_base.py") is None
     assert RAFTCOORD.why_left_out("raftcoord/storage/journal/synced_mark.py") is None
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from raftcoord.client.holdings import Holdings
+from raftcoord.client.grants.holdings import Holdings
 from raftcoord.client.session import call as calls
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from raftcoord.objects.client import pipeline_sender_handle
-from raftcoord.objects.client.pipeline_sender_handle import Backlog
+from raftcoord.objects.client import pipeline_sender
+from raftcoord.objects.client.pipeline_sender import Backlog
 from raftcoord.protocol.errors import CallTimeout, OutcomeUnknown
 from tests.simulation.broken.registry import patched, variant
 
@@ -44,6 +44,6 @@ def pipeline_resends_after_unknown_outcome() -> Iterator[None]:
 @variant
 def pipeline_merges_in_reverse() -> Iterator[None]:
     """A pipeline merges consecutive writes to one object in reverse order."""
-    merge = pipeline_sender_handle._merge
-    with patched(pipeline_sender_handle, _merge=lambda run: merge(run[::-1])):
+    merge = pipeline_sender._merge
+    with patched(pipeline_sender, _merge=lambda run: merge(run[::-1])):
         yield

@@ -11,7 +11,7 @@ from raftcoord.client.lease_handle import LeaseHandle
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock import handle
 from raftcoord.objects.lock.operations import Acquire, Release
-from raftcoord.objects.lock.read_blocks_handle import Share
+from raftcoord.objects.lock.read_blocks import Share
 from raftcoord.objects.lock.state import Lock, Locks
 from tests.simulation.broken.registry import patched, variant
 

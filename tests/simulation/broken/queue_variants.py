@@ -6,9 +6,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcoord.machine.outcome import DONE, OK
-from raftcoord.objects.queue.client import declarations
-from raftcoord.objects.queue.client.validity import ClaimState
-from raftcoord.objects.queue.client.worker_loop import ClaimLoop
+from raftcoord.objects.queue.handles import declarations
+from raftcoord.objects.queue.handles.validity import ClaimState
+from raftcoord.objects.queue.handles.worker_loop import ClaimLoop
 from raftcoord.objects.queue.operations import CancelItem, Nack
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.replica import control, deliveries, items

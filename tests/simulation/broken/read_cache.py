@@ -4,21 +4,21 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord.client.session.read_cache import ReadCache
-from raftcoord.objects.variable import cache_handle
+from raftcoord.objects.variable import cached_reads
 from tests.simulation.broken.registry import patched, variant
 
 
 @variant
 def cache_age_counts_from_response() -> Iterator[None]:
     """A reading's age counts from its response, which may have been delayed for longer than `max_age`."""
-    fill = cache_handle._fill
+    fill = cached_reads._fill
 
     async def broken(variable: Any, slot: Any, *arguments: Any, **options: Any) -> Any:
         reading = await fill(variable, slot, *arguments, **options)
         slot.reading = reading._replace(sent_at=variable._client.clock.now())
         return reading
 
-    with patched(cache_handle, _fill=broken):
+    with patched(cached_reads, _fill=broken):
         yield
 
 

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord.client.core import Core
-from raftcoord.client.stale_reads import StaleRead
-from raftcoord.objects.client import names_handle
-from raftcoord.objects.client.names_handle import NameListing
-from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.client.reads.stale_reads import StaleRead
+from raftcoord.objects.client import names
+from raftcoord.objects.client.names import NameListing
+from raftcoord.objects.client.watch import Watch
 from raftcoord.server.api.deferred_watches import DeferredWatches
 from tests.simulation.broken.registry import patched, variant
 
@@ -15,13 +15,13 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def unknown_age_is_new() -> Iterator[None]:
     """A stale read of unknown age is reported as current."""
-    stale_read = names_handle.stale_read
+    stale_read = names.stale_read
 
     async def broken(*arguments: Any) -> StaleRead:
         result = await stale_read(*arguments)
         return result._replace(age_s=result.age_s or 0.0)
 
-    with patched(names_handle, stale_read=broken):
+    with patched(names, stale_read=broken):
         yield
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord import aio
-from raftcoord.objects.lock import announcement_handle
+from raftcoord.objects.lock import announcement
 from raftcoord.objects.lock.election_handle import Election
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import service_handle
@@ -15,7 +15,7 @@ from tests.simulation.broken.registry import patched, variant
 @variant
 def election_overwrites_foreign_variable() -> Iterator[None]:
     """An election's leader overwrites the variable, even if it holds other data."""
-    with patched(announcement_handle, Commit=lambda conditions, changes: Commit(conditions[:1], changes)):
+    with patched(announcement, Commit=lambda conditions, changes: Commit(conditions[:1], changes)):
         yield
 
 
@@ -38,7 +38,7 @@ def leader_announcement_not_retried() -> Iterator[None]:
         announcement._task.cancel()
         await asyncio.sleep(0)
 
-    with patched(announcement_handle.Announcement, _wait_until_free=broken):
+    with patched(announcement.Announcement, _wait_until_free=broken):
         yield
 
 
@@ -49,7 +49,7 @@ def resigned_leader_stays_announced() -> Iterator[None]:
     async def broken(announcement: Any) -> None:
         announcement._task.cancel()
 
-    with patched(announcement_handle.Announcement, retract=broken):
+    with patched(announcement.Announcement, retract=broken):
         yield
 
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcoord import aio
-from raftcoord.objects.client.names_handle import NameListing
-from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.objects.client.names import NameListing
+from raftcoord.objects.client.watch import Watch
 from tests.simulation.broken.registry import patched, variant
 
 

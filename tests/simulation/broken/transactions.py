@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from raftcoord.objects.client.transaction_handle import Transaction
+from raftcoord.objects.client.transaction import Transaction
 from raftcoord.objects.queue.replica import admission
 from raftcoord.objects.queue.replica.queue import Queue
 from raftcoord.objects.queue.replica.ready_items import ReadyItems

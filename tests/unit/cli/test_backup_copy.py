@@ -12,7 +12,7 @@ from raftcoord.backup.contents import BackupContents, Selection
 from raftcoord.cli import backup_copy
 from raftcoord.cli.backup_copy import FULL, Copier, checkpoint_key
 from raftcoord.cli.backup_export import EXPORTERS
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.objects.queue.operations import (
     ALL,
     Ack,

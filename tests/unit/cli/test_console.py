@@ -19,7 +19,7 @@ from raftcoord.console.health import find_problems, verdict_line
 from raftcoord.console.overview import Overview, sort_by_contention
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted_scope
-from raftcoord.objects.client.names_handle import NameScope
+from raftcoord.objects.client.names import NameScope
 from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.storage.eligibility import _AWAITING_REJOIN

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import follower_reads
+from raftcoord.client.reads import follower_reads
 from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.objects.variable import operations as variables

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import forking
 from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.process import forking
 from raftcoord.protocol.errors import NotConnected
 from tests.support.fake_replica import Peer
 

@@ -8,7 +8,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.client import client as aio_client
-from raftcoord.client.leaks import WARN_AT_CLIENTS
+from raftcoord.client.process.leaks import WARN_AT_CLIENTS
 from raftcoord.sync import client as sync_client
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import forking
+from raftcoord.client.process import forking
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.client.hold import Hold
+from raftcoord.client.grants.hold import Hold
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores

@@ -11,14 +11,14 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client import batches
 from raftcoord.client.addresses import parse_addresses
-from raftcoord.client.batches import pack_items
 from raftcoord.client.client import check_client_name
 from raftcoord.client.net.backoff import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Backoff
 from raftcoord.client.session.keepalive import silence_timeout_s
 from raftcoord.client.session.state import LISTED_MAX
 from raftcoord.client.timeouts import parse_delay_ms, parse_duration, parse_duration_ms, parse_timeout
+from raftcoord.client.values import batches
+from raftcoord.client.values.batches import pack_items
 from raftcoord.objects.lock.handle import check_names, check_num_locks
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, pack_condition

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.objects.client import pipeline_sender_handle
-from raftcoord.objects.queue.client.declarations import InconsistentOptions
+from raftcoord.objects.client import pipeline_sender
+from raftcoord.objects.queue.handles.declarations import InconsistentOptions
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.store.operations import PARTS_MAX, Commit
 from raftcoord.protocol import errors
@@ -232,7 +232,7 @@ async def test_pipeline_keeps_write_order_across_busy_retries(peer: Peer, client
 async def test_pipeline_applies_backpressure_at_in_flight_limit(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch, bound: str, size: int
 ) -> None:
-    monkeypatch.setattr(pipeline_sender_handle, bound, size)
+    monkeypatch.setattr(pipeline_sender, bound, size)
     queue, pipeline = aio.Queue[bytes]("jobs", client=client), client.pipeline()
     for _ in range(3):
         await pipeline.put(queue, bytes(1000))

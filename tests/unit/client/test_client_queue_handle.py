@@ -9,8 +9,8 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.queue.client import declarations
-from raftcoord.objects.queue.client.declarations import InconsistentOptions
+from raftcoord.objects.queue.handles import declarations
+from raftcoord.objects.queue.handles.declarations import InconsistentOptions
 from raftcoord.objects.queue.options import Options
 from raftcoord.objects.store.operations import Find
 from raftcoord.protocol import sessions

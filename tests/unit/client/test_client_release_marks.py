@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import raftcoord
-from raftcoord.client.call_owner import owned_by_caller
-from raftcoord.client.releases import is_skipped_at_exit, releases
+from raftcoord.client.grants.releases import is_skipped_at_exit, releases
+from raftcoord.client.process.call_owner import owned_by_caller
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol.sessions import CloseSession

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftcoord import aio
-from raftcoord.client.follower_reads import DOWNLOAD_SILENCE_S, LONG_POLL_TIMEOUT_S, SILENCE_TIMEOUT_S
 from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.reads.follower_reads import DOWNLOAD_SILENCE_S, LONG_POLL_TIMEOUT_S, SILENCE_TIMEOUT_S
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code, SessionLost
 from raftcoord.protocol.frames import encode_frame

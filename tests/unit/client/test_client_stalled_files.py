@@ -8,8 +8,10 @@ import threading
 import pytest
 
 from raftcoord import Admin, NotConnected, aio
-from raftcoord.client import follower_reads, green, token_source
+from raftcoord.client import token_source
 from raftcoord.client.net import file_reader
+from raftcoord.client.process import green
+from raftcoord.client.reads import follower_reads
 from raftcoord.client.token_source import TlsSource, TokenSource
 from raftcoord.protocol.tokens import Token
 from tests.support.autojump_loop import let_pass, until

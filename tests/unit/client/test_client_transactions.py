@@ -11,7 +11,7 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.client.deadline import Deadline
 from raftcoord.objects.client import sync_transaction
-from raftcoord.objects.queue.client.declarations import ItemOptions
+from raftcoord.objects.queue.handles.declarations import ItemOptions
 from raftcoord.objects.store.operations import Commit, ReadTogether
 from raftcoord.protocol.errors import CallTimeout
 from raftcoord.protocol.values import pack_value, unpack_value

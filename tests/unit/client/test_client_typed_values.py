@@ -15,8 +15,8 @@ import msgpack
 import msgspec
 import pytest
 
-from raftcoord.client import typed_values
-from raftcoord.client.typed_values import converters, unpack_all
+from raftcoord.client.values import typed_values
+from raftcoord.client.values.typed_values import converters, unpack_all
 from raftcoord.protocol.errors import WrongType
 from raftcoord.protocol.values import pack_value, unpack_value
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import default_name, forking
+from raftcoord.client.process import default_name, forking
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX
 
 

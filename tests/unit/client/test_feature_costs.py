@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from raftcoord import aio
-from raftcoord.client import typed_values
 from raftcoord.client.fencing import context as fencing
+from raftcoord.client.values import typed_values
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.client import listed
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles import listed
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.protocol.values import pack_value, unpack_value
 from tests.support.queue_driver import JOBS, Jobs
 from tests.support.server_harness import serving

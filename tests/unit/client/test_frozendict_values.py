@@ -6,8 +6,8 @@ from typing import Any, TypedDict
 
 import pytest
 
-from raftcoord.client.typed_values import TypedCodec
-from raftcoord.objects.queue.client.headers import pack_headers
+from raftcoord.client.values.typed_values import TypedCodec
+from raftcoord.objects.queue.handles.headers import pack_headers
 from raftcoord.protocol.values import pack_value, unpack_value
 
 

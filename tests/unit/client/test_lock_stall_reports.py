@@ -15,7 +15,7 @@ import pytest
 from raftcoord import aio
 from raftcoord.client.session import holder_lookups, stall_monitor
 from raftcoord.client.session.dispatcher import Dispatcher
-from raftcoord.objects.lock.announcement_handle import Announcement
+from raftcoord.objects.lock.announcement import Announcement
 from raftcoord.objects.store.operations import Find
 from raftcoord.protocol.errors import CallTimeout, Code, NoAnswer
 from raftcoord.protocol.operation import Operation

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, HttpUrl, RootModel, SecretStr, model_validator
 
-from raftcoord.client.typed_values import converters
+from raftcoord.client.values.typed_values import converters
 from raftcoord.protocol.errors import WrongType
 from raftcoord.protocol.values import pack_value, unpack_value
 

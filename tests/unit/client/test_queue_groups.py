@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from raftcoord import ClaimRequired, UnsupportedVersion, aio
-from raftcoord.objects.queue.client.headers import group_in, pack_headers
+from raftcoord.objects.queue.handles.headers import group_in, pack_headers
 from raftcoord.objects.queue.operations import GROUP_CHARS_MAX, GROUP_HEADER
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.queue_helpers import filled

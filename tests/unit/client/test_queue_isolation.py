@@ -7,8 +7,8 @@ import pytest
 
 from raftcoord import CallTimeout, aio
 from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.queue.client.batch import REQUEUED
-from raftcoord.objects.queue.client.last_failure import Described
+from raftcoord.objects.queue.handles.batch import REQUEUED
+from raftcoord.objects.queue.handles.last_failure import Described
 from tests.support.queue_helpers import (
     assert_times_out,
     fail_once,
@@ -174,7 +174,7 @@ async def test_retrying_through_new_handles_takes_few_requests(failures, batches
 
 
 async def test_suspects_shrink_only_the_batches_of_the_latest_queues_that_had_them(monkeypatch):
-    monkeypatch.setattr("raftcoord.objects.queue.client.batch.ISOLATING_QUEUES_MAX", 2)
+    monkeypatch.setattr("raftcoord.objects.queue.handles.batch.ISOLATING_QUEUES_MAX", 2)
     async with filled(0) as (_, jobs):
         handles = [
             aio.Queue(name, client=jobs.client, deliveries_max=3, dead_letter=False) for name in "abcd"

@@ -7,7 +7,7 @@ import pytest
 
 from raftcoord import aio
 from raftcoord.brokers.prefetch import return_claim
-from raftcoord.objects.client.exit_handle import release_all_except
+from raftcoord.objects.client.at_exit import release_all_except
 from raftcoord.objects.queue.replica.summary import FAILURE_STREAK_MIN
 from tests.support.fake_replica import on_jumping_time
 from tests.support.server_harness import serving

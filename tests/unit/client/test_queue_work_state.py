@@ -10,9 +10,9 @@ import weakref
 import pytest
 
 import raftcoord
-from raftcoord.client import logs
 from raftcoord.client.fencing import context as fencing
-from raftcoord.objects.queue.client import work as work_module
+from raftcoord.client.process import logs
+from raftcoord.objects.queue.handles import work as work_module
 from tests.support.autojump_loop import let_pass, until
 
 blocking_only = pytest.mark.parametrize("form", ["blocking"])

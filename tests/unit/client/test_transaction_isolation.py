@@ -11,7 +11,7 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.objects.client.transaction_handle import ReadConflict
+from raftcoord.objects.client.transaction import ReadConflict
 from raftcoord.objects.store.operations import Commit, CommitInOrder, CommitWithPartial, ReadTogether
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import CallTimeout, Code

@@ -10,7 +10,7 @@ import pytest
 import typing_extensions
 
 from raftcoord import WrongType
-from raftcoord.client.typed_values import TypedCodec
+from raftcoord.client.values.typed_values import TypedCodec
 from raftcoord.protocol.values import pack_value, unpack_value
 
 

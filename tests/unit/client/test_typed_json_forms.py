@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
-from raftcoord.client.typed_values import TypedCodec
+from raftcoord.client.values.typed_values import TypedCodec
 from raftcoord.console.texts import jsonable
 from raftcoord.protocol.errors import WrongType
 from raftcoord.protocol.values import pack_value, unpack_value

@@ -26,7 +26,7 @@ def frames_per_write(monkeypatch):
         flush(link)
 
     monkeypatch.setattr(ClientLink, "_flush", counted)
-    monkeypatch.setattr("raftcoord.objects.queue.client.acks.LINGER_S", 60)
+    monkeypatch.setattr("raftcoord.objects.queue.handles.acks.LINGER_S", 60)
     return counts
 
 

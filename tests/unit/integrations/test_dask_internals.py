@@ -10,7 +10,7 @@ import pytest
 
 import raftcoord
 from raftcoord.brokers.internals import check_names
-from raftcoord.client import logs
+from raftcoord.client.process import logs
 from raftcoord.dask import internals
 
 PACKAGE = Path(raftcoord.__file__).parent

@@ -17,8 +17,8 @@ from raftcoord.brokers import internals
 from raftcoord.celery import main_loop, task_start, time_limits
 from raftcoord.celery.backend import Backend
 from raftcoord.celery.patching import wrap
-from raftcoord.client import green, logs
 from raftcoord.client.current import spawn
+from raftcoord.client.process import green, logs
 from raftcoord.dramatiq import Broker
 from raftcoord.sync import interrupt_safe_exit, loop_thread
 

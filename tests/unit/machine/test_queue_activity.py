@@ -3,7 +3,7 @@
 import pytest
 
 from raftcoord.objects.queue import operations as ops
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.objects.queue.options import OptionMap
 from raftcoord.protocol.versions import QUEUE_ACTIVITY_SINCE
 from tests.support.machine_replica import harness_at

@@ -12,7 +12,7 @@ from raftcoord.client.timeouts import parse_duration_ms
 from raftcoord.objects.latch.operations import COUNT_MAX
 from raftcoord.objects.lock.handle import check_num_locks
 from raftcoord.objects.lock.operations import NAMES_MAX
-from raftcoord.objects.queue.client.handle import item_count
+from raftcoord.objects.queue.handles.handle import item_count
 from raftcoord.objects.queue.options import DELIVERIES_MAX, MAXSIZE_MAX
 from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, HOLDERS_MAX, SEQUENCE_MAX, TTL_MS_MAX

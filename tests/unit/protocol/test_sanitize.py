@@ -10,7 +10,7 @@ from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.cli.exits import CommandError, report_error
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
-from raftcoord.client.logs import get_logger
+from raftcoord.client.process.logs import get_logger
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.errors import EXCEPTION_BY_CODE, Code, exception_for

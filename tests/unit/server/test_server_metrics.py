@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import generate_latest
 
 from raftcoord import aio
-from raftcoord.objects.queue.client.declarations import put_operation
+from raftcoord.objects.queue.handles.declarations import put_operation
 from raftcoord.objects.queue.operations import ClaimLabelled, Nack
 from raftcoord.objects.queue.replica.serving import OUTCOMES
 from raftcoord.objects.variable import operations as variable

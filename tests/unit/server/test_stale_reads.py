@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftcoord import aio
-from raftcoord.objects.client.names_handle import NameListing
+from raftcoord.objects.client.names import NameListing
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, Find, List
 from raftcoord.objects.variable import operations as variable

@@ -1,0 +1,1 @@
+"""What a handle holds: its locks, leases and claims."""

@@ -1,0 +1,1 @@
+"""Reads other than a single linearizable one: follower reads, stale reads and watches."""

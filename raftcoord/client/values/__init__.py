@@ -1,0 +1,1 @@
+"""Converts the values of typed handles and of batches."""
