@@ -1,6 +1,7 @@
 """Adapters that give raftcoord's synchronous, asyncio and Dask-compatible APIs one interface."""
 
 import asyncio
+import contextvars
 import functools
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -77,6 +78,8 @@ class SyncObjects:
     def __init__(self, client: raftcoord.Client) -> None:
         self._client = client
         self._thread = ThreadPoolExecutor(1)
+        # All calls share one context, as in a plain thread. Otherwise each would start without fences.
+        self._context = contextvars.Context()
 
     @property
     def session(self) -> int | None:
@@ -89,7 +92,7 @@ class SyncObjects:
 
     async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         call = functools.partial(method, *arguments, **options)
-        return await asyncio.get_running_loop().run_in_executor(self._thread, call)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._context.run, call)
 
     async def get_attribute(self, handle: Any, attribute: str) -> Any:
         return await self.invoke(getattr, handle, attribute)

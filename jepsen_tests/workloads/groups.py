@@ -8,6 +8,8 @@ FIFO order.
 An item is certainly unfinished until a call is invoked that may have finished it: an ack of its last
 delivery; for a dead letter, a reject or a skip; for an item that has vanished, a clear. Fencing tokens order
 deliveries. Skips and clears do not say which items they hit, so they are confined to one group each.
+
+Each job also writes to the store, fenced by its claim: see `fenced_writes.py`.
 """
 
 import asyncio
@@ -20,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.clients.worker import Outcome, Worker
 from jepsen_tests.history import Call
+from jepsen_tests.workloads.fenced_writes import WRITE, check_writes, first_sessions, writer
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord import CallTimeout, NotConnected, UnsupportedVersion
 
@@ -78,7 +81,13 @@ class Groups:
             await worker.call(FINAL_DEAD_LETTERS, key, None, _values_in(dead_letters))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
+        sessions = first_sessions(calls)
+        for key, key_calls in group_by_key(calls, {*_FUNCTIONS, WRITE}).items():
+            if all(call.f == WRITE for call in key_calls):
+                continue  # these writes belong to another workload
+            acks = [call for call in key_calls if call.f == ACK and call.type == "ok"]
+            kept = {ack.value[1] for ack in acks if ack.session == sessions.get(ack.client)}
+            yield from check_writes(key_calls, kept)
             first = {call.f: call for call in reversed(key_calls) if call.type == "ok"}
             if FINAL_DRAIN in first and FINAL_DEAD_LETTERS in first:
                 yield from _Checker(key_calls, first[FINAL_DRAIN], first[FINAL_DEAD_LETTERS]).problems()
@@ -102,7 +111,7 @@ async def _put(worker: Worker, queue: Any, key: str) -> Outcome:
 
 
 async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
-    """Claim an item, hold it briefly, and then end the claim."""
+    """Claim an item, write under the claim, and then end it."""
     objects, rng = worker.objects, worker.rng
     claim: Any = None
 
@@ -112,8 +121,15 @@ async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
         return [await objects.get_attribute(claim, name) for name in ("value", "fence", "group")]
 
     claimed = await worker.call(CLAIM, key, None, take())
-    if claimed.is_ok:
-        await asyncio.sleep(rng.choice(WORK_S))
+    if not claimed.is_ok:
+        return claimed
+    item, fence, group = claimed.result
+    # With a higher limit than 1, only the deliveries of one item exclude each other.
+    scope = group and (group if key.startswith("ordered") else str(item))
+    async with writer(worker, key, fence, scope) as writes:
+        if rng.random() < 0.3:  # a pool's thread must not keep this fence for its later jobs
+            await writes.read(claim)
+        await writes.write_around(rng.choice(WORK_S))
         delay_s = rng.choice(RETRY_DELAYS_S)
         methods = {
             ACK: (claim.ack,),
@@ -124,7 +140,9 @@ async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
         (f,) = rng.choices(list(_ENDINGS), list(_ENDINGS.values()))
         ending = await worker.call(f, key, claimed.result, objects.invoke(*methods[f]))
         if f in (SNOOZE, REJECT) and ending.type == "fail":  # a refusal leaves the claim held
-            await worker.call(NACK, key, claimed.result, objects.invoke(*methods[NACK]))
+            ending = await worker.call(NACK, key, claimed.result, objects.invoke(*methods[NACK]))
+        if f != ACK and ending.is_ok:
+            await writes.write_as_leftover()
     return claimed
 
 

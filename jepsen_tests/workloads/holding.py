@@ -64,7 +64,7 @@ async def hold(worker: Worker) -> None:
     await asyncio.sleep(worker.rng.choice(HOLD_S))
 
 
-async def release(worker: Worker, handle: Any, f: str, key: str, granted: Outcome) -> None:
+async def release(worker: Worker, handle: Any, f: str, key: str, granted: Outcome) -> Outcome:
     """Release the grant that `granted` describes."""
 
     async def work() -> Any:
@@ -72,7 +72,7 @@ async def release(worker: Worker, handle: Any, f: str, key: str, granted: Outcom
             raise OutcomeUnknown("the release got no response in time")
         return granted.result
 
-    await worker.call(f, key, granted.result, work())
+    return await worker.call(f, key, granted.result, work())
 
 
 def records_of(calls: Iterable[Call]) -> list[Record]:

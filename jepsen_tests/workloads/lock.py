@@ -4,6 +4,8 @@ The holder reads a counter from the file and writes the next value a moment late
 fencing token, and the file rejects tokens below the highest that it has seen, so a holder that lost its lock
 can do no harm. But a successful release proves that the holder had the lock throughout, so the file must not
 have rejected any of its accesses.
+
+The holder also writes to the store, where its client must do the fencing: see `fenced_writes.py`.
 """
 
 import fcntl
@@ -16,8 +18,10 @@ from typing import Final
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.settings import CLOCK_DRIFT_MAX, SESSION_TTLS_S
+from jepsen_tests.workloads.fenced_writes import WRITE, check_writes, first_sessions, writer
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, records_of, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
+from raftcoord import LockLost
 from simulator.kinds import lock as checks
 
 _WIDTH: Final = 20
@@ -62,9 +66,14 @@ class Lock:
             return
         lock = await worker.objects.make_handle("Lock", key)
         granted = await acquire(worker, lock, "acquire", key, lock.acquire)
-        if granted.is_ok:
+        if not granted.is_ok:
+            return
+        async with writer(worker, key, granted.result, scope="") as writes:
             await worker.call("write_file", key, granted.result, _write(worker, key, granted.result))
-            await release(worker, lock, "release", key, granted)
+            await writes.write_around(0)
+            released = await release(worker, lock, "release", key, granted)
+            if isinstance(released.result, LockLost):
+                await writes.write_as_leftover()
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Acquire every lock once more, to check that none is still held."""
@@ -77,11 +86,15 @@ class Lock:
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from check_releases(calls)
         yield from check_shares(calls, _GRANTS)
-        for key, key_calls in group_by_key(calls, {"acquire", "release", "write_file"}).items():
+        sessions = first_sessions(calls)
+        for key, key_calls in group_by_key(calls, {"acquire", "release", "write_file", WRITE}).items():
             if all(call.f != "acquire" for call in key_calls):
                 continue  # this lock belongs to another workload
             yield from _check_file(key, key_calls)
-            records = records_of(call for call in key_calls if call.f != "write_file")
+            releases = [call for call in key_calls if call.f == "release" and call.type == "ok"]
+            kept = {call.value for call in releases if call.session == sessions.get(call.client)}
+            yield from check_writes(key_calls, kept)
+            records = records_of(call for call in key_calls if call.f in ("acquire", "release"))
             records += records_of(_lapsed_grants(key_calls))
             yield from run_check(key_calls, checks.check_locks, records)
 
