@@ -196,6 +196,16 @@ INVARIANTS: Final[dict[str, str]] = {
     "changes are whole": "a prefix watch soon converges on what a new listing returns",
     "transactions are whole": "all changes of a transaction take effect atomically, or none does",
     "no lost update": "a read and a write under a fenced lock never overwrite the update of another holder",
+    "no stale write": (
+        "no write of a holder, a grouped job, or their tasks and pool calls takes effect after the lock or "
+        "claim has ended without success. A leftover that retries is refused for a minute"
+    ),
+    "a lost lock takes no item": "from the loss of a lock until its release, its client takes no item",
+    "healthy writes succeed": (
+        "fencing refuses no write under a grant that is held, and none of a holder that has ended its grant. "
+        "A leftover is freed after a minute of refusals, or once it has failed a later job"
+    ),
+    "healthy jobs are not dead-lettered": "a job that a shared leftover has failed loses no delivery",
     "pipelines have no gaps": (
         "the calls of a pipeline that take effect are a prefix of its calls, applied once and in order. The "
         "prefix includes every call that the pipeline reported as done"

@@ -25,6 +25,7 @@ from simulator.kinds import (
     dask_objects,
     election,
     fenced,
+    fencing_rules,
     multi_change,
     outages,
     pipelines,
@@ -45,6 +46,7 @@ KINDS: Final[tuple[Kind, ...]] = (
     pipelines.KIND,
     unused_ttl.KIND,
     fenced.KIND,
+    fencing_rules.KIND,
     cached_reads.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
@@ -59,6 +61,7 @@ EXTRA_CALL_MODULES: Final = (
     outages,
     election,
     fenced,
+    fencing_rules,
     schedule,
     services,
     multi_change,

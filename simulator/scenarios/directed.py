@@ -34,7 +34,7 @@ from simulator.scenarios.directed_clients import (
     unread_responses,
     writer,
 )
-from simulator.scenarios.directed_fenced import paused_holders
+from simulator.scenarios.directed_fenced import fencing_rules, paused_holders
 from simulator.scenarios.directed_links import LINK_SCENARIOS
 from simulator.scenarios.directed_pipelines import busy_pipelines
 from simulator.scenarios.directed_pushes import pushed_topics
@@ -75,7 +75,14 @@ from simulator.workload import holding_client
 SHARE: Final = 0.2  # share of all seeds
 SALT: Final = 7641  # changing it changes which seeds are directed
 # The default weight is 1. Other scenarios rarely cover what these do.
-WEIGHTS: Final = {"job_controls": 10, "crowds": 10, "prefetching": 5, "queue_groups": 10, "workers": 5}
+WEIGHTS: Final = {
+    "job_controls": 10,
+    "crowds": 10,
+    "prefetching": 5,
+    "queue_groups": 10,
+    "workers": 5,
+    "fencing_rules": 5,
+}
 WINDOW: Final = 1000  # appends that a leader may have in flight
 
 
@@ -741,6 +748,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "pushes": pushed_topics,
     "pipelines": busy_pipelines,
     "paused_holders": paused_holders,
+    "fencing_rules": fencing_rules,
     "cached_reads": cached_reads,
     "probes": probes,
     "restless_beginnings": faults_during_bootstrap,

@@ -1,9 +1,16 @@
-"""The directed scenario for fenced locks. `directed.py` registers it."""
+"""The directed scenarios for fencing. `directed.py` registers them."""
+
+import random
+from collections.abc import Callable
 
 from raftcoord.testing.world.scheduler import seeded_rng
+from simulator.delegates import Place
 from simulator.kinds.fenced import BLOCKS, WRITE_STYLES
+from simulator.kinds.fencing_rules import JOB_CALLS
 from simulator.scenarios.directed_clients import QUICK
-from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
+from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step, sort_faults
+
+_INHERITING = (Place.CHILD_TASK, Place.POOL_CALL)
 
 
 def paused_holders(seed: int) -> Scenario:
@@ -22,6 +29,48 @@ def paused_holders(seed: int) -> Scenario:
             hold_ms=rng.choice((0, 30, 150, 500)),
         )
 
+    return _with_lost_sessions(seed, rng, step)
+
+
+def fencing_rules(seed: int) -> Scenario:
+    """Holders and grouped jobs write through tasks and pool calls, while their locks and claims are lost."""
+    rng = seeded_rng(seed, "fencing rules")
+    if rng.random() < 0.1:
+        return _retrying_leftover(seed, rng)
+    kinds = rng.choice(
+        (
+            ("fenced_holder",),
+            (*JOB_CALLS, "skip_fenced_job"),
+            ("fenced_holder", "shared_delegate", *JOB_CALLS),
+        )
+    )
+
+    def step() -> Step:
+        kind = rng.choice(kinds)
+        return Step(
+            kind=kind,
+            name="fencing",
+            think_ms=rng.choice((0, 10, 100)),
+            timeout_ms=3000,
+            count=int(rng.choice(_INHERITING if kind == "shared_delegate" else list(Place))),
+            hold_ms=rng.choice((0, 30, 150, 500)),
+        )
+
+    return _with_lost_sessions(seed, rng, step)
+
+
+def _retrying_leftover(seed: int, rng: random.Random) -> Scenario:
+    """Return a run of over a minute, which one replica and slow heartbeats keep cheap."""
+    step = Step(kind="retrying_leftover", name="fencing", timeout_ms=3000, count=int(rng.choice(_INHERITING)))
+    return Scenario(
+        seed=seed,
+        settings=Settings(replicas=1, election_timeout_ms=3000, heartbeat_ms=500),
+        clients=(ClientPlan(ttl_ms=10_000, threads=((step,),)),),
+        heal_ms=30_000,
+    )
+
+
+def _with_lost_sessions(seed: int, rng: random.Random, step: Callable[[], Step]) -> Scenario:
     def fault(at_ms: int) -> Fault:
         if rng.random() < 0.2:
             kind = rng.choice(("crash", "partition", "pause"))
