@@ -28,6 +28,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("deduplication_window_ignored", "queue", (), 20, 1),
     ("prefetch_acknowledges_early", "queue", (), 8, 1),
     ("groups_ignore_priorities", "batches", (), 8, 1),
+    ("pool_calls_lose_fences", "groups", (), 8, 1),
     ("group_slot_doubled", "groups", (), 8, 1),
     ("group_retry_overtaken", "groups", (), 8, 1),
     ("snooze_is_overtaken", "groups", (), 8, 1),

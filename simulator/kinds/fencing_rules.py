@@ -180,7 +180,7 @@ _UNACKNOWLEDGED: Final[dict[str, _Ending]] = {
 def _jobs(caller: Caller, step: Step) -> aio.Queue[str]:
     client = caller.objects.client
     return aio.Queue[str](
-        step.name, client=client, retry_delay=0, time_limit=_TIME_LIMIT_S, dead_letter=False
+        step.name, client=client, retry_delay=0, time_limit=_TIME_LIMIT_S, dead_letter="dead"
     )
 
 
@@ -259,6 +259,8 @@ async def _share_delegate(caller: Caller, step: Step, value: str) -> None:
             return  # a fault may have cost a delivery
         if dead:
             caller.fail("healthy jobs are not dead-lettered", f"jobs {dead} of {value} are: {errors[:1]}")
+        if not errors:
+            caller.fail("no stale write", f"the leftover of the first job of {value} was never refused")
         if len(errors) > 1:
             caller.fail("healthy writes succeed", f"{value} failed {len(errors)} later jobs: {errors[-1]}")
 

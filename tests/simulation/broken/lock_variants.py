@@ -1,4 +1,4 @@
-"""Planted bugs in fencing, and in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
+"""Planted bugs in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
 
 import heapq
 from collections.abc import Iterator
@@ -6,51 +6,12 @@ from typing import Any
 
 import msgspec
 
-from raftcoord.client import fencing
-from raftcoord.client.lease_handle import LeaseHandle
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock import handle
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.lock.read_blocks_handle import Share
 from raftcoord.objects.lock.state import Lock, Locks
 from tests.simulation.broken.registry import patched, variant
-
-# Fenced writes.
-
-
-@variant
-def fencing_is_off() -> Iterator[None]:
-    """A client ignores its fences, and sends a lost holder's write in its next session."""
-    with patched(fencing, for_write=tuple):
-        yield
-
-
-@variant
-def locks_are_unfenced_by_default() -> Iterator[None]:
-    """A lock fences its holder's writes only if it has `fenced=True`."""
-    with patched(LeaseHandle, _is_fenced_by_default=False):
-        yield
-
-
-@variant
-def fence_checked_only_by_client() -> Iterator[None]:
-    """A client checks a fenced lock before a write, but does not bind the write to the lock's session."""
-
-    async def broken(fences: Any, core: Any, *arguments: Any) -> Any:
-        for fence in fences:
-            fence.check()
-        return await core.dispatcher.request(*arguments)
-
-    with patched(fencing, request=broken):
-        yield
-
-
-@variant
-def release_overtakes_pipeline() -> Iterator[None]:
-    """A fenced lock is released before the holder's pipelined writes are sent."""
-    with patched(fencing, for_buffered_write=lambda core, flush: fencing.for_write()):
-        yield
-
 
 # Nested reads.
 
