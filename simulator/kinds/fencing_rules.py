@@ -57,7 +57,8 @@ class GuardedWrites(ObjectKind):
     def on_written(self, operation: Operation[Any]) -> None:
         if isinstance(operation, ops.Set) and operation.name == pack_name(_GUARDED):
             fence, description = unpack_value(operation.value)
-            if fence not in self.store.fences():
+            # Not `Model.fences`, which keeps the claims that have timed out or were skipped.
+            if all(hold.fence.value != fence for kind in self.store.kinds.values() for hold in kind.held()):
                 self.stale.append(f"{description} took effect after grant {fence} had ended")
 
 
