@@ -24,8 +24,6 @@ from simulator.kinds import (
     cli_commands,
     dask_objects,
     election,
-    fenced,
-    fencing_rules,
     multi_change,
     outages,
     pipelines,
@@ -38,6 +36,8 @@ from simulator.kinds import (
     sync_blocks,
     unused_ttl,
 )
+from simulator.kinds.fencing import appends as fenced_appends
+from simulator.kinds.fencing import rules as fencing_rules
 from simulator.model.store import ObjectKind
 
 KINDS: Final[tuple[Kind, ...]] = (
@@ -45,7 +45,7 @@ KINDS: Final[tuple[Kind, ...]] = (
     services.KIND,
     pipelines.KIND,
     unused_ttl.KIND,
-    fenced.KIND,
+    fenced_appends.KIND,
     fencing_rules.KIND,
     cached_reads.KIND,
 )
@@ -60,7 +60,7 @@ EXTRA_CALL_MODULES: Final = (
     stale_reads,
     outages,
     election,
-    fenced,
+    fenced_appends,
     fencing_rules,
     schedule,
     services,

@@ -4,9 +4,9 @@ import random
 from collections.abc import Callable
 
 from raftcoord.testing.world.scheduler import seeded_rng
-from simulator.delegates import Place
-from simulator.kinds.fenced import BLOCKS, WRITE_STYLES
-from simulator.kinds.fencing_rules import JOB_CALLS
+from simulator.kinds.fencing.appends import BLOCKS, WRITE_STYLES
+from simulator.kinds.fencing.delegates import Place
+from simulator.kinds.fencing.rules import JOB_CALLS
 from simulator.scenarios.directed_clients import QUICK
 from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step, sort_faults
 

@@ -2,8 +2,10 @@
 
 from typing import Any
 
-from jepsen_tests.history import Event
+from jepsen_tests.history import Call, Event, calls_of
 from jepsen_tests.verdict import check_history
+from jepsen_tests.workloads import WORKLOADS
+from jepsen_tests.workloads.workload import resolve_findings
 
 S = 1_000_000_000
 
@@ -40,3 +42,14 @@ class History:
     def judged(self, workload: str, **more: Any) -> str:
         events = sorted(self.events, key=lambda event: event["time"])
         return check_history(workload, events, **more).verdict
+
+
+def calls(history: History) -> list[Call]:
+    return calls_of(sorted(history.events, key=lambda event: event["time"]))
+
+
+def assert_problem(workload: str, history: History, expected: str | None) -> None:
+    """Assert that the checker finds one violation whose text contains `expected`, or none."""
+    problems = list(resolve_findings(WORKLOADS[workload].check(calls(history))))
+    found = [(problem.is_proven, expected is not None and expected in problem.text) for problem in problems]
+    assert found == ([] if expected is None else [(True, True)]), problems

@@ -1,4 +1,4 @@
-"""The checker of fenced writes, in small histories of the `lock` and `groups` workloads."""
+"""The checker of fenced writes, in small histories of the `lock` workload."""
 
 from typing import Any
 
@@ -6,8 +6,7 @@ import pytest
 
 from jepsen_tests.clients.delegates import HOLDER, POOL, TASK
 from jepsen_tests.workloads.fenced_writes import WRITE, Write
-from tests.jepsen.history_builder import History
-from tests.jepsen.test_groups_checker import ORDERED, assert_problem, play
+from tests.jepsen.history_builder import History, assert_problem
 
 REFUSED: dict[str, Any] = {"kind": "info", "error": "FencedLockLost: the write had no effect"}
 LOST: dict[str, Any] = {"kind": "info", "error": "LockLost: the session ended"}
@@ -54,27 +53,5 @@ def test_lock_checker_accepts_a_refusal_in_a_client_that_has_lost_a_session() ->
     assert_problem("lock", history, None)
 
 
-@pytest.mark.parametrize(
-    ("write", "outcome", "problem"),
-    [
-        (Write(100, "a", POOL), REFUSED, None),
-        (Write(100, "b", POOL), {}, None),
-        (Write(100, "a", POOL), {}, "token 100 (pool) took effect after a write with token 101"),
-        (
-            Write(100, "b", TASK, is_leftover=True),
-            {},
-            "token 100 (task) took effect after its grant had ended",
-        ),
-        (Write(101, "a", POOL), REFUSED, "refused while token 101 was held"),
-    ],
-)
-def test_groups_checker_judges_a_write_beside_a_redelivery(
-    write: Write, outcome: dict[str, Any], problem: str | None
-) -> None:
-    history = play(ORDERED, "put 1, claim 1, nack 1, claim 1, ack 1, drain")
-    history.call(WRITE, Write(101, "a", HOLDER), 1, key=ORDERED).call(WRITE, write, 2, key=ORDERED, **outcome)
-    assert_problem("groups", history, problem)
-
-
-def test_each_checker_ignores_the_writes_of_the_other_workload() -> None:
+def test_groups_checker_ignores_the_writes_of_lock_holders() -> None:
     assert_problem("groups", two_holders(), None)

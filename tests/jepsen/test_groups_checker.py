@@ -5,24 +5,15 @@ from typing import Any
 import pytest
 
 from jepsen_tests.backups import Backup, check_backup
-from jepsen_tests.history import Call, calls_of
-from jepsen_tests.workloads import WORKLOADS, groups, jobs
+from jepsen_tests.clients.delegates import HOLDER, POOL, TASK
+from jepsen_tests.workloads import groups, jobs
+from jepsen_tests.workloads.fenced_writes import WRITE, Write
 from jepsen_tests.workloads.queue import FINAL_DRAIN
-from jepsen_tests.workloads.workload import resolve_findings
-from tests.jepsen.history_builder import History, S
+from tests.jepsen.history_builder import History, S, assert_problem, calls
 
 ORDERED, LIMITED, UNGROUPED = "ordered0.0", "limited0.0", "ungrouped0.0"
+REFUSED_WRITE: dict[str, Any] = {"kind": "info", "error": "FencedLockLost: the write had no effect"}
 OVERTAKEN = "2 of group a was delivered while [1] ahead of it had not finished; the limit is 1"
-
-
-def calls(history: History) -> list[Call]:
-    return calls_of(sorted(history.events, key=lambda event: event["time"]))
-
-
-def assert_problem(workload: str, history: History, expected: str | None) -> None:
-    problems = list(resolve_findings(WORKLOADS[workload].check(calls(history))))
-    found = [(problem.is_proven, expected is not None and expected in problem.text) for problem in problems]
-    assert found == ([] if expected is None else [(True, True)]), problems
 
 
 def play(key: str, script: str) -> History:
@@ -167,3 +158,25 @@ def test_queue_checker_finds_work_that_loses_jobs_or_runs_too_many(
     if is_finished:
         history.call(jobs.FINISH, 1)
     assert_problem("queue", history.call(FINAL_DRAIN, None, left), problem)
+
+
+@pytest.mark.parametrize(
+    ("write", "outcome", "problem"),
+    [
+        (Write(100, "a", POOL), REFUSED_WRITE, None),
+        (Write(100, "b", POOL), {}, None),
+        (Write(100, "a", POOL), {}, "token 100 (pool) took effect after a write with token 101"),
+        (
+            Write(100, "b", TASK, is_leftover=True),
+            {},
+            "token 100 (task) took effect after its grant had ended",
+        ),
+        (Write(101, "a", POOL), REFUSED_WRITE, "refused while token 101 was held"),
+    ],
+)
+def test_groups_checker_judges_a_write_beside_a_redelivery(
+    write: Write, outcome: dict[str, Any], problem: str | None
+) -> None:
+    history = play(ORDERED, "put 1, claim 1, nack 1, claim 1, ack 1, drain")
+    history.call(WRITE, Write(101, "a", HOLDER), 1, key=ORDERED).call(WRITE, write, 2, key=ORDERED, **outcome)
+    assert_problem("groups", history, problem)

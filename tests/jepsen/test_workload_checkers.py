@@ -5,24 +5,11 @@ from typing import Any
 import pytest
 
 from jepsen_tests.backups import Backup, check_backup
-from jepsen_tests.history import Call, calls_of
 from jepsen_tests.planted_bugs import planted_runs
 from jepsen_tests.workloads import WORKLOADS
-from jepsen_tests.workloads.workload import resolve_findings
-from tests.jepsen.history_builder import History, S
+from tests.jepsen.history_builder import History, S, assert_problem, calls
 
 pytestmark = pytest.mark.slow
-
-
-def calls(history: History) -> list[Call]:
-    return calls_of(sorted(history.events, key=lambda event: event["time"]))
-
-
-def assert_problem(workload: str, history: History, expected: str | None) -> None:
-    """Assert that the checker finds one violation whose text contains `expected`, or none."""
-    problems = list(resolve_findings(WORKLOADS[workload].check(calls(history))))
-    found = [(problem.is_proven, expected is not None and expected in problem.text) for problem in problems]
-    assert found == ([] if expected is None else [(True, True)]), problems
 
 
 def backup_problems(workload: str, history: History, restored: History) -> list[str]:

@@ -12,7 +12,7 @@ from typing import Any, Self
 import raftcoord
 from raftcoord import RaftcoordError, aio
 from raftcoord.sync.loop_thread import call
-from simulator.pools import SimulatedPool
+from simulator.kinds.fencing.pools import SimulatedPool
 from simulator.programs import Program
 
 # Takes the API, `raftcoord` or `raftcoord.aio`, and its client. It may return a coroutine.

@@ -25,8 +25,8 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing.world.violation import Violation
 from simulator.caller import Caller, step_timeout_s
-from simulator.delegates import Action, Delegate, Place, attempt
 from simulator.kind import Call, Kind
+from simulator.kinds.fencing.delegates import Action, Delegate, Place, attempt
 from simulator.model.store import Model, ObjectKind
 from simulator.records import History, Record
 from simulator.scenarios.scenario import Step
