@@ -34,7 +34,7 @@ from simulator.scenarios.directed_clients import (
     unread_responses,
     writer,
 )
-from simulator.scenarios.directed_fenced import fencing_rules, paused_holders
+from simulator.scenarios.directed_fenced import bystanders, fencing_rules, paused_holders
 from simulator.scenarios.directed_links import LINK_SCENARIOS
 from simulator.scenarios.directed_pipelines import busy_pipelines
 from simulator.scenarios.directed_pushes import pushed_topics
@@ -749,6 +749,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "pipelines": busy_pipelines,
     "paused_holders": paused_holders,
     "fencing_rules": fencing_rules,
+    "bystanders": bystanders,
     "cached_reads": cached_reads,
     "probes": probes,
     "restless_beginnings": faults_during_bootstrap,

@@ -3,7 +3,10 @@
 import random
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from raftcoord.testing.world.scheduler import seeded_rng
+from simulator.kinds import THEMES
 from simulator.kinds.fencing.appends import BLOCKS, WRITE_STYLES
 from simulator.kinds.fencing.delegates import Place
 from simulator.kinds.fencing.rules import JOB_CALLS
@@ -57,6 +60,31 @@ def fencing_rules(seed: int) -> Scenario:
         )
 
     return _with_lost_sessions(seed, rng, step)
+
+
+def bystanders(seed: int) -> Scenario:
+    """A client's other thread uses one kind of object while a lost lock awaits its release."""
+    rng = seeded_rng(seed, "bystanders")
+    theme = rng.choice(THEMES)
+    calls = [call for call in theme.calls if not call.closes]
+
+    def step() -> Step:
+        (call,) = rng.choices(calls, [call.weight for call in calls])
+        return Step(
+            kind=call.name,
+            name=theme.names[0],
+            think_ms=rng.choice((0, 50, 200)),
+            timeout_ms=rng.choice((0, 100, 300, 2000)) if call.waits else None,
+            count=rng.randint(1, 2),
+            hold_ms=rng.choice(call.hold_ms or (0,)),
+        )
+
+    base = _with_lost_sessions(seed, rng, step)
+    clients = []
+    for number, plan in enumerate(base.clients, start=1):
+        holder = (Step(kind="lock", name=f"own{number}", timeout_ms=1000, hold_ms=2000),) * 3
+        clients.append(replace(plan, threads=(plan.threads[0] * 2, holder), is_synchronous=number == 1))
+    return replace(base, clients=tuple(clients))
 
 
 def _retrying_leftover(seed: int, rng: random.Random) -> Scenario:
