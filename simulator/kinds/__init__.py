@@ -24,7 +24,6 @@ from simulator.kinds import (
     cli_commands,
     dask_objects,
     election,
-    fenced,
     multi_change,
     outages,
     pipelines,
@@ -37,6 +36,8 @@ from simulator.kinds import (
     sync_blocks,
     unused_ttl,
 )
+from simulator.kinds.fencing import appends as fenced_appends
+from simulator.kinds.fencing import rules as fencing_rules
 from simulator.model.store import ObjectKind
 
 KINDS: Final[tuple[Kind, ...]] = (
@@ -44,7 +45,8 @@ KINDS: Final[tuple[Kind, ...]] = (
     services.KIND,
     pipelines.KIND,
     unused_ttl.KIND,
-    fenced.KIND,
+    fenced_appends.KIND,
+    fencing_rules.KIND,
     cached_reads.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
@@ -58,7 +60,8 @@ EXTRA_CALL_MODULES: Final = (
     stale_reads,
     outages,
     election,
-    fenced,
+    fenced_appends,
+    fencing_rules,
     schedule,
     services,
     multi_change,
