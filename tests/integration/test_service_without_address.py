@@ -99,6 +99,7 @@ def test_service_fails_and_names_the_remedy(run, command, variables, named_cause
         pytest.param((*AS_PID_1, *IN_TERMINAL, *APP), POD, id="terminal"),
         pytest.param((*AS_PID_1, *APP), POD | {"CI": "true"}, id="CI"),
         pytest.param((*AS_PID_1, sys.executable, "-m", "unittest", "app"), POD, id="unittest"),
+        pytest.param((*AS_PID_1, sys.executable, "-c", "import django.test.runner, app"), POD, id="Django"),
         pytest.param((*AS_UNIT, sys.executable, "-m", "pytest", "-qs", "app.py"), {}, id="pytest"),
         pytest.param((*AS_UNIT, sys.executable, "-c", "import ipykernel, app"), {}, id="notebook"),
         pytest.param((*AS_UNIT, *APP), {"RAFTCOORD_REQUIRE_ADDRESS": "0"}, id="waived"),
