@@ -76,7 +76,8 @@ async def _increment(caller: Caller, step: Step, value: str) -> None:
 
 async def _read(caller: Caller, step: Step, value: str) -> None:
     """Read a counter through a new handle, with `Step.hold_ms` as `max_age`."""
-    max_age_s, counter = step.hold_ms / 1000, caller.objects.new(aio.Variable, step.name)
+    max_age_s = step.hold_ms / 1000
+    counter: aio.Variable = caller.objects.new(aio.Variable, step.name)
     await caller.call(step, READ, max_age_s, counter.get(step_timeout_s(step), default=0, max_age=max_age_s))
 
 
