@@ -148,7 +148,7 @@ def acknowledged_job_keeps_fencing() -> Iterator[None]:
 @variant
 def shared_task_stays_fenced() -> Iterator[None]:
     """A leftover stays fenced although its error has failed a later job."""
-    with patched(work, free_shared_task=lambda error: False):
+    with patched(work, free_shared_task=lambda error, job: False):
         yield
 
 
@@ -156,8 +156,8 @@ def shared_task_stays_fenced() -> Iterator[None]:
 def shared_task_costs_a_delivery() -> Iterator[None]:
     """A shared leftover is freed, but `work` counts the delivery of the job that it has failed."""
 
-    def broken(error: BaseException) -> bool:
-        fence.free_shared_task(error)
+    def broken(error: BaseException, job: Any) -> bool:
+        fence.free_shared_task(error, job)
         return False
 
     with patched(work, free_shared_task=broken):

@@ -98,7 +98,7 @@ class WorkThreads:
             self._worker.end(claim, outcome)
 
     def _fail_job(self, claim: Claim[Any], error: BaseException) -> None:
-        outcome = self._worker.outcome_of_error(error)
+        outcome = self._worker.outcome_of_error(claim, error)
         try:
             if self._thread_count:
                 log_failure(claim, error)
