@@ -42,12 +42,10 @@ async def send_if_held(fences: Fences, send: Send, operation: Operation[Any]) ->
         change: Any = without_waiting(operation) if operation.waits else operation
         kind = CommitInOrder if change.since <= CommitInOrder.since else commit_type([change], CommitInOrder)
         code, payload = await _commit_if_held(fences, send, kind, [], [change])
-        if not code:
-            return code, payload[0]
         if type(payload) is not list:
             return code, payload
-        if isinstance(change, Update):
-            return code, payload[1]
+        if not code or isinstance(change, Update):
+            return code, payload[1 if code else 0]
         # The change was rejected. Sent alone, it waits for capacity, or fails with its usual response.
     return await send(operation)
 
