@@ -175,7 +175,7 @@ def test_busy_holder_keeps_its_lock_through_a_failover_and_loses_it_when_killed(
 def test_busy_holder_keeps_its_lock_on_a_replica_of_the_previous_release(start, tmp_path):
     listen, peer = free_addresses(2)
     flags = "--name=r1", f"--data-dir={tmp_path}/data", f"--listen={listen}", f"--peer=r1={peer}"
-    command = [sys.executable, "-m", "raftcoord", "serve", *flags, "--ops-listen="]
+    command = [sys.executable, "-m", "raftcoord", "serve", *flags, "--ops-listen=", "--bootstrap=auto"]
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     with subprocess.Popen(command, cwd=unpack(PREVIOUS, tmp_path), **quiet) as replica:
         try:
