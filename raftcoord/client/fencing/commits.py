@@ -23,12 +23,9 @@ _CHANGES: Final = (*get_args(store.Change), Update)  # newer variants are subcla
 
 async def send_if_held(fences: Fences, send: Send, operation: Operation[Any]) -> tuple[int, Any]:
     """Send a write and return its response. Raises LockLost if the grant of one of `fences` has ended."""
-    if isinstance(operation, Commit):
-        room = PARTS_MAX - len(operation.conditions)
-    elif isinstance(operation, _CHANGES):
-        room = PARTS_MAX
-    else:
-        room = PARTS_MAX - 1 if type(operation) is CompareAndSet else 0
+    room = PARTS_MAX if isinstance(operation, _CHANGES) else 0
+    if isinstance(operation, Commit) or type(operation) is CompareAndSet:
+        room = PARTS_MAX - (len(operation.conditions) if isinstance(operation, Commit) else 1)
     while len(fences) > room:  # the oldest claims time out first, so they get the atomic check
         code, payload = await _commit_if_held(fences[room:][-PARTS_MAX:], send, Commit, [], [])
         if code:
