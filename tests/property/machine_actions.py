@@ -17,7 +17,17 @@ from msgspec.structs import replace
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim, ClaimMany, GroupStep, HeldClaims, Place
+from raftcoord.objects.queue.operations import (
+    AckMany,
+    Claim,
+    ClaimMany,
+    ClaimRuns,
+    ClaimStamped,
+    GroupStep,
+    HeldClaims,
+    Place,
+    SkipJobStep,
+)
 from raftcoord.protocol.operation import Operation, kind_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
@@ -155,6 +165,7 @@ class Player:
         self._numbers: list[tuple[int, int, Operation[Any]]] = []  # (number, session, operation)
         self._last_number = 0
         self.places_in: Callable[[bytes], list[Place]] = lambda name: []  # the ids of a queue's items
+        self.job_ids_in: Callable[[bytes], list[int]] = lambda name: []
         self._commands: list[Command[Any]] = []
 
     def commands_of(self, step: Step) -> list[Command[Any]]:
@@ -198,6 +209,18 @@ class Player:
 
     def _note(self, session: int, operation: Operation[Any], payload: Any) -> None:
         """Record the revisions and fencing tokens in a result. Unlike sizes and counts, they only grow."""
+        if (
+            isinstance(operation, ClaimRuns | ClaimStamped)
+            and type(payload) is list
+            and type(payload[0]) is dict
+        ):
+            names = operation.names if isinstance(operation, ClaimRuns) else [operation.name]
+            for run in payload:
+                for fence in range(run["fence"], run["fence"] + len(run["values"])):
+                    self._note(session, Claim(names[run["queue"]]), fence)
+            return
+        if isinstance(operation, AckMany):  # its result repeats the request's tokens
+            return
         if isinstance(operation, ClaimMany) and type(payload) is list and type(payload[0]) is list:
             for place, fence, *_ in payload:
                 self._note(session, Claim(operation.names[place]), fence)
@@ -239,10 +262,19 @@ class Player:
                 fields[name] = self._listed_place(fields["name"], value, sequence)
             if isinstance(value, GroupStep):  # these queues are too short for a second step
                 item = getattr(value, "item", None)
-                named = {"item": self._listed_place(fields["name"], item, sequence)} if item else {}
+                named: dict[str, Any] = (
+                    {"item": self._listed_place(fields["name"], item, sequence)} if item else {}
+                )
+                if isinstance(value, SkipJobStep):
+                    job_ids = self.job_ids_in(fields["name"]) or [0]
+                    named = {"job_id": job_ids[sequence % len(job_ids)]}
                 fields[name] = replace(value, after=None, **named)
             if isinstance(value, list) and template.operation is HeldClaims:
                 fields[name] = [number for number, _, _ in self._numbers[-5:]] or [0]
+            if isinstance(value, list) and template.operation is AckMany:
+                answered = [self._answered(session, AckMany, getattr(part, "back", 0)) for part in value]
+                fields[name] = [number for number, _ in answered]
+                fields["name"] = getattr(answered[0][1], "name", fields["name"])
             if not isinstance(value, Answered):
                 continue
             if kind_of(template.operation) == "session":

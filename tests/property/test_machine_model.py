@@ -57,6 +57,8 @@ from raftcoord.protocol.versions import THIS_RELEASE
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from simulator.checks.probe import size_of_store
 from simulator.kinds import MODELS
+from simulator.kinds.queue import _learn_job_ids
+from simulator.kinds.queue_jobs import id_of
 from simulator.kinds.queue_model import Queues
 from simulator.model.store import Model, OperationResult, Session, Wait, compare, matches_read
 from tests.property.machine_actions import (
@@ -94,6 +96,7 @@ class Comparison:
         self.machine.apply(0, [by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name))])
         self.player = Player()
         self.player.places_in = self._places_in
+        self.player.job_ids_in = self._job_ids_in
         self.last_number = self.floor = self.steps = 0
         self.is_transaction = False
         for nonce in range(2):
@@ -128,6 +131,15 @@ class Comparison:
         if places:
             self.model.of(Queues).table[name].learn_places(places)
         return places
+
+    def _job_ids_in(self, name: bytes) -> list[int]:
+        """List the job ids of a queue's claimed and waiting items, and tell the model."""
+        queues = self.model.of(Queues)
+        if name not in queues.table:
+            return []
+        _learn_job_ids(queues, name, self.machine)
+        items = queues.claimed(queues.table[name]) + queues.table[name].listed
+        return [id_of(item.job.stamp) for item in items if item.job and item.job.stamp]
 
     def _play(self, step: Step) -> None:
         sessions = list(self.machine.sessions())

@@ -34,11 +34,12 @@ from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command, version_needed
 from raftcoord.protocol.sessions import Cancel, Confirm, ExpireSessions, OpenSession, Return
 from raftcoord.protocol.values import pack_name, pack_value
-from raftcoord.protocol.versions import ITEM_GROUPS_SINCE, THIS_RELEASE
+from raftcoord.protocol.versions import ITEM_GROUPS_SINCE, JOB_IDS_SINCE, THIS_RELEASE
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.probe import size_of_store
 from simulator.kinds.queue import learn_item_ids
+from simulator.kinds.queue_jobs import id_of
 from simulator.kinds.queue_model import Queues
 from simulator.model.store import matches_read
 from simulator.scenarios.knobs import tuned
@@ -92,10 +93,30 @@ class Store:
         fences = sorted(self.oracle.model.fences())[-ops.PAGE_ITEMS_MAX :] or [0]
         for name in NAMES:
             listings = ops.ItemsExplained(name, ops.PAGE_ITEMS_MAX), ops.ListGroups(name, 3)
-            for read in (*listings, ops.Summarize(name), ops.HeldClaims(name, fences)):
+            for read in (
+                *listings,
+                *self._stamped_reads(name),
+                ops.Summarize(name),
+                ops.HeldClaims(name, fences),
+            ):
                 expected, actual = self.oracle.model.read(read), self.machine.query(read)
                 assert matches_read(expected, actual), f"{read}: {actual}, not {expected}"
         return applied.results
+
+    def _stamped_reads(self, name: bytes) -> list[ANY]:
+        """Return the reads of cluster version 11, with another filter after each batch."""
+        if self.machine.version < JOB_IDS_SINCE:
+            return []
+        filters = [ops.ItemFilter(), ops.ItemFilter(group=b"a"), ops.ItemFilter(group=b"b", counts_only=True)]
+        filters += [ops.ItemFilter(job_id=job_id) for job_id, _ in self.jobs(name)[-2:]]
+        only = filters[self.oracle.index % len(filters)]
+        return [ops.ItemsStamped(name, ops.PAGE_ITEMS_MAX, only=only), ops.ClaimsStamped(name, 3)]
+
+    def jobs(self, name: bytes) -> list[tuple[int, str | None]]:
+        """Return the job id and the group of each claimed or waiting item whose id the model knows."""
+        queue = self.queues.table.get(name)
+        items = [] if queue is None else self.queues.claimed(queue) + queue.listed
+        return [(id_of(item.job.stamp), item.group) for item in items if item.job and item.job.stamp]
 
     def restore_twin(self) -> None:
         data = snapshot(self.machine)
@@ -252,12 +273,16 @@ class Run(Store):
             wait=may_wait and rng.random() < 0.4,
         )
 
+    def _from_11(self, *choices: Any) -> tuple[Any, ...]:
+        return choices if self.machine.version >= JOB_IDS_SINCE else ()
+
     def _claim(self, session: int, name: bytes) -> ANY:
         rng, wait = self.rng, self.rng.random() < 0.4
         if rng.random() < 0.5:
-            return ops.ClaimExplained(name, wait=wait)
+            return rng.choice([ops.ClaimExplained, *self._from_11(ops.ClaimStamped)])(name, wait=wait)
         names = rng.sample(NAMES, rng.randint(1, 3))
-        return ops.ClaimManyMapped(names, rng.choice([1, 4]), [self._declared() for _ in names], wait=wait)
+        claim_many = rng.choice([ops.ClaimManyMapped, *self._from_11(ops.ClaimRuns)])
+        return claim_many(names, rng.choice([1, 4]), [self._declared() for _ in names], wait=wait)
 
     def _get(self, session: int, name: bytes) -> ANY:
         count = self.rng.choice([1, 1, ops.ALL, 3, 8])
@@ -275,11 +300,16 @@ class Run(Store):
         nack = ops.NackExplained(*claim, self.rng.choice([None, None, 0, 200]), reason)
         snooze = ops.Snooze(*claim, self.rng.choice([0, 0, 40, 200, STALLED_MS]))
         others = [ops.Unclaim(*claim), ops.Reject(*claim, reason)]
+        some = self.rng.choices(self.acks(session) or [ack], k=3)  # with repeats, and of other queues
+        others += self._from_11(ops.AckMany(ack.name, [ack.fence, *(each.fence for each in some)]))
         others += [] if self.is_bare else [ops.TakeBack(*claim)]
         return self.rng.choice([ack, ack, ack, nack, nack, nack, snooze, snooze, *others])
 
     def _skip(self, session: int, name: bytes) -> ANY:
         """Skip in a group, or by an id that may be outdated. Only items with a key are ever rescheduled."""
+        if (jobs := self.jobs(name)) and self.rng.random() < 0.3:
+            job_id, group = self.rng.choice(jobs[:5])
+            return ops.SkipJob(name, ops.SkipJobStep((group or "a").encode(), job_id=job_id, drops=True))
         items = [item for queue in self.queues.table.values() for item in queue.waiting]
         items += [item for taken in self.queues.deliveries for item in taken.items]
         self.blockers |= {item.blocker_id: item.group for item in items if item.blocker_id and not item.key}

@@ -15,7 +15,8 @@
 
 Indented lines are output. `OK 3` is the result, `=> s2#1 OK 3` is a wait that the command completed, `ended
 s1` is a session that ended, and `OK: CANCELLED` is the state in which a cancel found its target. Lines that
-start with # are comments. Values are JSON without spaces. Commands are 1 ms apart.
+start with # are comments. Values are JSON without spaces. Commands are 1 ms apart. A queue value
+with a stamp is shown as "job 7: VALUE".
 """
 
 import json
@@ -31,6 +32,7 @@ from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options import OptionMap, as_timed_options
+from raftcoord.objects.queue.stamps import id_in, unstamped
 from raftcoord.objects.schedule import operations as schedule
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
@@ -63,7 +65,10 @@ Show = Callable[[Any], Any]  # formats a result for the transcript
 
 def _plain(payload: Any) -> Any:
     if type(payload) is bytes:
-        return unpack_value(payload)
+        value = unpack_value(unstamped(payload))
+        return value if (job_id := id_in(payload)) is None else f"job {job_id}: {value}"
+    if type(payload) is dict:
+        return {key: _plain(part) for key, part in payload.items()}
     return [_plain(item) for item in payload] if isinstance(payload, list | tuple) else payload
 
 
@@ -156,6 +161,22 @@ def _claim_many(names: str, count: str, wait: str) -> queue.ClaimMany:
     return queue.ClaimMany(list(map(pack_name, names.split(","))), _number(count), [], wait=_FLAGS[wait])
 
 
+def _claim_runs(names: str, count: str, wait: str) -> queue.ClaimRuns:
+    return queue.ClaimRuns(list(map(pack_name, names.split(","))), _number(count), [], wait=_FLAGS[wait])
+
+
+def _items_stamped(name: str, *words: str) -> queue.ItemsStamped:
+    """Parse a listing, optionally followed by group=TEXT, job=7 and count."""
+    given = dict(word.partition("=")[::2] for word in words)
+    job_id = int(given["job"]) if "job" in given else None
+    only = queue.ItemFilter(given.get("group", "").encode() or None, job_id, "count" in given)
+    return queue.ItemsStamped(pack_name(name), queue.PAGE_ITEMS_MAX, only=only)
+
+
+def _skip_job(name: str, group: str, job: str) -> queue.SkipJob:
+    return queue.SkipJob(pack_name(name), queue.SkipJobStep(group.encode(), job_id=_number(job)))
+
+
 def _nack(name: str, fence: str, *delay: str) -> queue.Nack:
     """Parse a nack, optionally followed by delay=100."""
     return queue.Nack(pack_name(name), int(fence), *map(_number, delay))
@@ -222,6 +243,21 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue claim": (_claim, _plain),
     "queue claim_labelled": (_claim_labelled, _plain),
     "queue claim_many": (_claim_many, _plain),
+    "queue claim_runs": (_claim_runs, _plain),
+    "queue claim_stamped": (
+        lambda name, wait: queue.ClaimStamped(pack_name(name), wait=_FLAGS[wait]),
+        _plain,
+    ),
+    "queue ack_many": (lambda name, *fences: queue.AckMany(pack_name(name), [*map(int, fences)]), _plain),
+    "queue items_stamped": (
+        _items_stamped,
+        lambda page: [page["count"], [item[0] for item in page["items"]]],
+    ),
+    "queue claims_stamped": (
+        lambda name: queue.ClaimsStamped(pack_name(name), queue.PAGE_ITEMS_MAX),
+        lambda page: [[claim.fence, claim.item.value] for claim in page[1]],
+    ),
+    "queue skip_job": (_skip_job, _plain),
     "queue nack": (_nack, _plain),
     "queue held_claims": (
         lambda name, *fences: queue.HeldClaims(pack_name(name), [*map(int, fences)]),
