@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.workloads.job_ids import Sighting, check_job_ids, job_id_of
 from jepsen_tests.workloads.queue import drain
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 
@@ -37,6 +38,7 @@ class Delivery(NamedTuple):
     item: int
     fence: int
     deliveries: int
+    job_id: str | None = None
 
 
 class Batches:
@@ -55,6 +57,9 @@ class Batches:
             await worker.call(FINAL_DRAIN, key, None, _drain_all(worker, key))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
+        claims = (call for call in calls if call.f == CLAIM and call.type == "ok")
+        deliveries = ((call, Delivery(*fields)) for call in claims for fields in call.result)
+        yield from check_job_ids(Sighting(call, one.item, one.job_id) for call, one in deliveries)
         for key, key_calls in group_by_key(calls, {PUT, CLAIM, ACK, NACK, FINAL_DRAIN}).items():
             drains = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
             if drains:
@@ -101,8 +106,8 @@ async def _claim(worker: Worker, key: str) -> None:
 
 async def _describe(worker: Worker, claim: Any) -> Delivery:
     attributes = "name", "value", "fence", "deliveries"
-    name, *others = [await worker.objects.get_attribute(claim, attribute) for attribute in attributes]
-    return Delivery(name.rpartition(".")[2], *others)
+    name, item, fence, deliveries = [await worker.objects.get_attribute(claim, one) for one in attributes]
+    return Delivery(name.rpartition(".")[2], item, fence, deliveries, job_id_of(claim))
 
 
 async def _drain_all(worker: Worker, key: str) -> dict[str, list[int]]:

@@ -23,12 +23,13 @@ from typing import Any, Final, NamedTuple
 from jepsen_tests.clients.worker import Outcome, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.fenced_writes import WRITE, check_writes, first_sessions, writer
+from jepsen_tests.workloads.job_ids import Sighting, check_job_ids, job_id_of
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord import CallTimeout, NotConnected, UnsupportedVersion
 
 PUT: Final = "put_grouped"  # the value is [group, items]
 PUT_UNGROUPED: Final = "put_ungrouped"  # the same, with the group None
-CLAIM: Final = "claim_grouped"  # the result is [item, fencing token, group]
+CLAIM: Final = "claim_grouped"  # the result is [item, fencing token, group, job id]
 ACK: Final = "ack_grouped"  # the value is the result of the claim
 NACK: Final = "nack_grouped"
 SNOOZE: Final = "snooze_grouped"
@@ -81,6 +82,7 @@ class Groups:
             await worker.call(FINAL_DEAD_LETTERS, key, None, _values_in(dead_letters))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
+        yield from check_job_ids(_sightings(calls))
         sessions = first_sessions(calls)
         for key, key_calls in group_by_key(calls, {*_FUNCTIONS, WRITE}).items():
             if all(call.f == WRITE for call in key_calls):
@@ -93,6 +95,13 @@ class Groups:
                 yield from _Checker(key_calls, first[FINAL_DRAIN], first[FINAL_DEAD_LETTERS]).problems()
             else:
                 yield Problem(what=key, text="the final drain failed", is_proven=False)
+
+
+def _sightings(calls: Iterable[Call]) -> Iterator[Sighting]:
+    for call in calls:
+        if call.type == "ok" and call.f in (CLAIM, FINAL_DRAIN):
+            for claim in [call.result] if call.f == CLAIM else chain(*call.result):
+                yield Sighting(call, claim[0], *claim[3:])
 
 
 def _dead_letters_of(key: str) -> str:
@@ -118,12 +127,13 @@ async def _claim(worker: Worker, queue: Any, key: str) -> Outcome:
     async def take() -> list[Any]:
         nonlocal claim
         claim = await objects.invoke(queue.claim, timeout=worker.timeout_s(WAIT_S))
-        return [await objects.get_attribute(claim, name) for name in ("value", "fence", "group")]
+        fields = [await objects.get_attribute(claim, name) for name in ("value", "fence", "group")]
+        return [*fields, job_id_of(claim)]
 
     claimed = await worker.call(CLAIM, key, None, take())
     if not claimed.is_ok:
         return claimed
-    item, fence, group = claimed.result
+    item, fence, group, _ = claimed.result
     # With a higher limit than 1, only the deliveries of one item exclude each other.
     scope = group and (group if key.startswith("ordered") else str(item))
     async with writer(worker, key, fence, scope) as writes:
@@ -174,7 +184,7 @@ async def _drain(queue: Any) -> list[list[Any]]:
                 raise
         if not claims:
             break
-        batches.append([[claim.value, claim.fence, claim.group] for claim in claims])
+        batches.append([[claim.value, claim.fence, claim.group, job_id_of(claim)] for claim in claims])
         await asyncio.gather(*(claim.ack() for claim in claims))
     return batches
 
@@ -190,7 +200,7 @@ class _Delivery(NamedTuple):
 
 
 def _delivery_of(claim: Call) -> _Delivery:
-    item, fence, group = claim.result
+    item, fence, group, *_ = claim.result
     return _Delivery(item, fence, group, claim.returned_at or 0, claim)
 
 
@@ -243,7 +253,7 @@ class _Checker:
         drained = [
             _Delivery(item, fence, group, _DRAINED_AT + 2 * number, final)
             for number, batch in enumerate(final.result)
-            for item, fence, group in batch
+            for item, fence, group, *_ in batch
         ]
         self._deliveries = [*map(_delivery_of, claims), *drained]
         for delivery in self._deliveries:
@@ -283,7 +293,7 @@ class _Checker:
 
     def _redeliveries(self) -> Iterator[Problem]:
         for call in (*self._acks, *self._rejects):
-            item, fence, _ = call.value
+            item, fence, *_ = call.value
             if call.type == "ok" and fence < max(self._items[item].fences):
                 ending = "acknowledged" if call.f == ACK else "rejected"
                 yield self._problem(f"{item} was delivered again although it was {ending}", call)

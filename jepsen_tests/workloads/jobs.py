@@ -12,13 +12,14 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from jepsen_tests.workloads.job_ids import job_id_of
 from jepsen_tests.workloads.prefetch import check_finished
 from jepsen_tests.workloads.workload import Problem
 
 SHARE: Final = 0.1
 PUT: Final = "put_for_work"  # the value is a list of items
 WORK: Final = "work"  # the value is the concurrency
-START: Final = "start_job"  # a handler's note; the value is [item, running jobs, concurrency]
+START: Final = "start_job"  # a handler's note; the value is [item, running jobs, concurrency, job id]
 FINISH: Final = "finish_job"  # a handler's note, just before it returns; the value is the item
 FUNCTIONS: Final = frozenset({PUT, WORK, START, FINISH})
 _IDLE_S: Final = 0.05
@@ -48,7 +49,7 @@ async def step(worker: Worker) -> None:
         started.append(item)
         running.add(fence)
         try:
-            worker.note(START, key, [item, len(running), concurrency])
+            worker.note(START, key, [item, len(running), concurrency, job_id_of(claim)])
             if len(started) >= _ITEMS:
                 queue.stop_claims()
             yield worker.rng.choice(_WORK_S)
@@ -75,7 +76,7 @@ def check(calls: Sequence[Call], final_drain: Call) -> Iterator[Problem]:
     """Check the calls on one queue."""
     starts = [call for call in calls if call.f == START]
     for start in starts:
-        _, running, concurrency = start.value
+        running, concurrency = start.value[1:3]
         if running > concurrency:
             text = f"{running} jobs ran at once, with a concurrency of {concurrency}"
             yield Problem(what=start.key, text=text, calls=[start])

@@ -46,7 +46,7 @@ def _check_headers(calls: Sequence[Call], claims: Sequence[Call]) -> Iterator[Pr
     ranked = {call.value[0] for call in calls if call.f == PUT_WITH_PRIORITY}
     for claim in claims:
         if claim.type == "ok":
-            value, _, headers = claim.result
+            value, _, headers, *_ = claim.result
             expected = {_OF_ITEM: str(value)} if value in ranked else {}
             if headers != expected:
                 yield Problem(what=claim.key, text=f"expected headers {expected}: {claim}", calls=[claim])
