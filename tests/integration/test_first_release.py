@@ -28,7 +28,7 @@ from raftcoord import (
 )
 from raftcoord.cli.app import run
 from raftcoord.protocol.versions import THIS_RELEASE
-from tests.integration import tenant_jobs
+from tests.integration import batch_jobs, tenant_jobs
 from tests.integration.processes import CLI
 from tests.support.loopback import free_addresses
 from tests.support.waiting import eventually
@@ -89,7 +89,7 @@ class Deployment:
     """Three replicas with configuration files as in the manual, each on any release."""
 
     def __init__(self, directory: Path, created_by: str) -> None:
-        self.created_by, self._folder = created_by, directory
+        self.created_by, self.folder = created_by, directory
         self._code = {__version__: ROOT}
         for release in {created_by, PREVIOUS}:
             (directory / release).mkdir()
@@ -101,13 +101,13 @@ class Deployment:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def settings(self, name: str) -> str:
-        return str(self._folder / f"{name}.toml")
+        return str(self.folder / f"{name}.toml")
 
     def start(self, name: str, *lines: str, release: str = __version__) -> None:
         """Start or restart a replica with these extra lines in its configuration file."""
         self.stop(name)
         peers = [f'{peer} = "{address}"' for peer, address in self._peers.items()]
-        own = [f'name = "{name}"', f'data_dir = "{self._folder / name}"', f'listen = "{self._listen[name]}"']
+        own = [f'name = "{name}"', f'data_dir = "{self.folder / name}"', f'listen = "{self._listen[name]}"']
         text = "\n".join([*own, 'ops_listen = ""', *lines, "[peers]", *peers])
         Path(self.settings(name)).write_text(text)
         self._processes[name] = self.python(
@@ -117,10 +117,10 @@ class Deployment:
     def python(self, *arguments: str, release: str = __version__) -> subprocess.Popen[bytes]:
         """Start Python with a release. Stderr, and a module's stdout, go to a log file."""
         path = str(self._code[release])
-        with (self._folder / "output").open("ab") as output:
+        with (self.folder / "output").open("ab") as output:
             return subprocess.Popen(
                 [sys.executable, *arguments],
-                cwd=self._folder,  # Python prefers a package in the working directory
+                cwd=self.folder,  # Python prefers a package in the working directory
                 env={**os.environ, "PYTHONPATH": path},
                 stdout=output if arguments[0] == "-m" else subprocess.PIPE,
                 stderr=output,
@@ -130,7 +130,7 @@ class Deployment:
         process = self._processes.pop(name, None)
         if process is not None:
             process.terminate()
-            assert process.wait(60) == 0, (self._folder / "output").read_text()[-3000:]
+            assert process.wait(60) == 0, (self.folder / "output").read_text()[-3000:]
 
     def start_all(self, *lines: str, release: str = __version__) -> None:
         """Stop all replicas, and start them on a release. The cluster's first release also stores data."""
@@ -151,7 +151,7 @@ class Deployment:
         """Wait until a replica exits with an error, and return the output of all processes."""
         assert self._processes[name].wait(60) != 0
         del self._processes[name]
-        return (self._folder / "output").read_text()
+        return (self.folder / "output").read_text()
 
     def kill(self) -> None:
         """Kill the remaining replicas."""
@@ -340,6 +340,50 @@ def test_groups_work_only_after_rollback_and_finalized_upgrade_under_load(
     site.stop_all()
 
 
+class Application(contextlib.ExitStack):
+    """The processes of a script, on any release, and the events that they record."""
+
+    def __init__(self, site: Deployment, script: str) -> None:
+        super().__init__()
+        self._site, self._script = site, script
+        self._workers: list[subprocess.Popen[bytes]] = []
+        (site.folder / "events").touch()
+
+    def start(self, role: str, release: str) -> None:
+        """Start a process that must run until `wait_for_exit`."""
+        worker = self.enter_context(
+            self._site.python(self._script, role, self._site.address, release=release)
+        )
+        self.callback(worker.kill)
+        self._workers.append(worker)
+
+    def run_once(self, role: str, release: str) -> None:
+        with self._site.python(self._script, role, self._site.address, release=release) as process:
+            assert process.wait(60) == 0, self._output()
+
+    def events(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (self._site.folder / "events").read_text().split("\n")[:-1]]
+
+    def count(self, event: str, **fields: str) -> int:
+        return sum(one.items() >= {"event": event, **fields}.items() for one in self.events())
+
+    def wait_for(self, more: int, event: str, **fields: str) -> None:
+        """Wait for `more` further events with these fields."""
+        target = self.count(event, **fields) + more
+        is_reached = eventually(lambda: self.count(event, **fields) >= target or self._has_exited(), 60)
+        assert is_reached, (event, fields)
+        assert not self._has_exited(), self._output()
+
+    def wait_for_exit(self) -> None:
+        assert not any(worker.wait(60) for worker in self._workers), self._output()
+
+    def _has_exited(self) -> bool:
+        return any(worker.poll() is not None for worker in self._workers)
+
+    def _output(self) -> str:
+        return (self._site.folder / "output").read_text()[-3000:]
+
+
 def check_tenant_jobs(events: list[dict[str, Any]], dead_letters: list[str]) -> None:
     """Check that each job ran in its group's order until it finished, and that only failures were counted."""
     puts, deliveries = defaultdict(list), defaultdict(list)
@@ -386,67 +430,128 @@ def test_check_of_tenant_jobs_rejects_bad_histories(deliveries, dead_letters, pr
 
 @pytest.mark.parametrize("site", ["0.16.0"], indirect=True)
 def test_grouped_jobs_keep_their_order_through_upgrade_rollback_and_finalization(
-    site: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    site: Deployment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Workers of both releases run throughout. They snooze and reject as soon as they can."""
-    releases, path = (PREVIOUS, __version__), tmp_path / "events"
-
-    def start(role: str, release: str) -> subprocess.Popen[bytes]:
-        return site.python(tenant_jobs.__file__, role, site.address, release=release)
-
-    def run_once(role: str, release: str) -> None:
-        with start(role, release) as process:
-            assert process.wait(60) == 0, (tmp_path / "output").read_text()[-3000:]
-
-    def events() -> list[dict[str, Any]]:
-        return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
-
-    def count(event: str, **fields: str) -> int:
-        return sum(one.items() >= {"event": event, **fields}.items() for one in events())
-
-    def wait_for(more: int, event: str, **fields: str) -> None:
-        target = count(event, **fields) + more
-        is_reached = eventually(lambda: count(event, **fields) >= target or has_exited(), 60)
-        assert is_reached, (event, fields)
-        assert not has_exited(), (tmp_path / "output").read_text()[-3000:]
-
-    def has_exited() -> bool:
-        return any(worker.poll() is not None for worker in workers)
+    releases = PREVIOUS, __version__
 
     def wait_for_work() -> None:
         for release in releases:
-            wait_for(20, "ack", release=release)
+            app.wait_for(20, "ack", release=release)
 
-    path.touch()
     site.start_all(release=site.created_by)
     site.start_all(release=PREVIOUS)
-    with Client(site.address, session_ttl="5m", timeout="2m"), contextlib.ExitStack() as stack:
-        workers = [stack.enter_context(start("serve", release)) for release in releases]
-        for worker in workers:
-            stack.callback(worker.kill)
+    with Client(site.address, session_ttl="5m", timeout="2m"), Application(site, tenant_jobs.__file__) as app:
+        events, count = app.events, app.count
+        for release in releases:
+            app.start("serve", release)
         wait_for_work()
         for release in (__version__, PREVIOUS, __version__):
-            run_once("crash", release)
+            app.run_once("crash", release)
             install_everywhere(site, release, wait_for_work)
         assert count("refused") > 0 == count("snooze") + count("reject")
         assert all("`raftcoord upgrade`" in one["text"] for one in events() if one["event"] == "refused")
 
         assert FINALIZED in command(site, capsys, "upgrade")
         for release in releases:
-            run_once("crash", release)
-        wait_for(20, "snooze")
-        wait_for(10, "reject")
+            app.run_once("crash", release)
+        app.wait_for(20, "snooze")
+        app.wait_for(10, "reject")
         install_everywhere(site, __version__, wait_for_work)  # from snapshots of the new version
         assert eventually(lambda: count("listed", release=PREVIOUS, cause="rejected"), 60)
         check_rollback(site, capsys)
         Variable("stop").set(True)
-        assert [worker.wait(60) for worker in workers] == [0, 0], (tmp_path / "output").read_text()[-3000:]
+        app.wait_for_exit()
 
         dead_letters = [item.value for item in Queue("failed-hooks").items()]
         check_tenant_jobs(events(), dead_letters)
-        run_once("repair", PREVIOUS)
+        app.run_once("repair", PREVIOUS)
         assert sorted(one["job"] for one in events() if one["event"] == "repaired") == sorted(dead_letters)
         assert count("repaired", cause="rejected") == count("reject")
         assert Queue("hooks").unfinished() == Queue("failed-hooks").unfinished() == 0
     site.stop_all()
     print(sorted(Counter(f"{one['release']} {one['event']}" for one in events()).items()))
+
+
+def check_batch_jobs(events: list[dict[str, Any]]) -> None:
+    """Check that each job finished once, that only failures were counted, and that its id is its own."""
+    ends = [event for event in events if event["event"] in ("ack", "failure")]
+    finished = sorted(event["job"] for event in ends if event["event"] == "ack")
+    put = sorted(job for event in events if event["event"] == "put" for job in event["jobs"])
+    assert finished == put, "a job was lost or finished twice"
+    counts = Counter[str]()
+    for event in ends:
+        counts[event["job"]] += 1
+        assert event["deliveries"] == counts[event["job"]], f"miscounted: {event}"
+    pairs = {(event["job"], event["id"]) for event in ends if event["id"] is not None}
+    assert len({job for job, _ in pairs}) == len(pairs), "a job id changed"
+    assert len({job_id for _, job_id in pairs}) == len(pairs), "a job id was issued twice"
+
+
+@pytest.mark.parametrize(
+    ("deliveries", "problem"),
+    [
+        ("a failure 1 7, a ack 2 7, b ack 1 8", None),
+        ("a ack 1 7", "lost or finished twice"),
+        ("a ack 1 7, a ack 2 7, b ack 1 8", "lost or finished twice"),
+        ("a ack 2 7, b ack 1 8", "miscounted"),
+        ("a failure 1 7, a ack 2 9, b ack 1 8", "id changed"),
+        ("a ack 1 7, b ack 1 7", "issued twice"),
+    ],
+)
+def test_check_of_batch_jobs_rejects_bad_histories(deliveries, problem) -> None:
+    events = [{"event": "put", "jobs": ["a", "b"]}] + [
+        {"event": outcome, "job": job, "deliveries": int(count), "id": job_id}
+        for job, outcome, count, job_id in map(str.split, deliveries.split(", "))
+    ]
+    with pytest.raises(AssertionError, match=problem) if problem else contextlib.nullcontext():
+        check_batch_jobs(events)
+
+
+@pytest.mark.parametrize("site", ["0.17.0"], indirect=True)
+def test_claims_outlast_upgrade_rollback_and_finalization_and_jobs_then_have_ids(
+    site: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Each release has a worker that runs throughout, and a process that holds a batch throughout."""
+    releases = PREVIOUS, __version__
+
+    def wait_for_work() -> None:
+        for release in releases:
+            app.wait_for(20, "ack", release=release)
+
+    def ids() -> dict[str, str]:
+        return {event["job"]: event["id"] for event in app.events() if event.get("id")}
+
+    site.start_all(release=site.created_by)
+    with Client(site.address, session_ttl="5m", timeout="2m"), Application(site, batch_jobs.__file__) as app:
+        for release in releases:
+            app.start("hold", release)
+        assert eventually(lambda: app.count("holding") == len(releases), 60)
+        for release in releases:
+            app.start("serve", release)
+        wait_for_work()
+        for release in (__version__, PREVIOUS, __version__):
+            install_everywhere(site, release, wait_for_work)
+        assert not ids()
+
+        assert FINALIZED in command(site, capsys, "upgrade")
+        assert eventually(lambda: len(ids()) >= 20, 60)
+        with Queue("orders").claim() as claim:  # stored by the previous release
+            old_id = claim.id
+            assert (claim.value, claim.enqueued_at) == (0, None)
+            claim.nack(0)
+        install_everywhere(site, __version__, wait_for_work)  # from snapshots of the new version
+        check_rollback(site, capsys)
+        with Queue("orders").claim() as claim:
+            assert (claim.value, claim.id) == (0, old_id)
+        Variable("finalized").set(True)
+        Variable("stop").set(True)
+        app.wait_for_exit()
+
+        check_batch_jobs(app.events())
+        assert f"held by {__version__}/0" in ids()
+        assert old_id not in ids().values()
+        assert Variable("finished").get() == app.count("ack"), "a write was lost or applied twice"
+        for name in ("tasks", *(f"held-{release}" for release in releases)):
+            assert Queue(name).unfinished() == 0
+    site.stop_all()
