@@ -222,7 +222,7 @@ class ClientHost:
         if self.process is not None:
             for task in list(self.process.tasks):
                 code: Any = task.get_coro()
-                if "/raftcoord/client/" in code.cr_code.co_filename:
+                if not task.done() and "/raftcoord/client/" in code.cr_code.co_filename:
                     task.cancel()
 
     def _died(self) -> None:

@@ -62,3 +62,20 @@ def test_handler_that_is_not_idempotent_is_exposed(raftcoord_chaos):
     jobs.put_many([1, 2])
     raftcoord_chaos.run(worker, until=lambda: not jobs.unfinished())
     assert Variable("total").get() == 3
+
+
+@pytest.mark.raftcoord_seeds(1)
+@pytest.mark.parametrize("has_own_loop", [False, True])
+def test_tasks_can_start_eagerly_as_in_production(raftcoord_chaos, has_own_loop):
+    async def worker():
+        loop = asyncio.get_running_loop()
+        assert loop.get_task_factory() is None  # with a factory, `work` starts no task eagerly
+        async with aio.Client():
+            await aio.Variable("started").set(True)
+        assert loop.create_task(_at_once(), eager_start=True).done()
+
+    raftcoord_chaos.run((lambda: asyncio.run(worker())) if has_own_loop else worker)
+
+
+async def _at_once():
+    pass

@@ -81,7 +81,6 @@ class ThreadLoop(asyncio.BaseEventLoop):
         assert process is not None
         self.sim_process = process
         self._selector = _Selector()
-        self.set_task_factory(_new_task)
 
     def time(self) -> float:
         """Return the simulated host's monotonic time."""
@@ -90,6 +89,14 @@ class ThreadLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         """Return a future with a deterministic hash."""
         return SimFuture(loop=self)
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Return a task with a deterministic hash. A task factory would make `work` forgo eager starts."""
+        if self.get_task_factory() is not None or self.is_closed():
+            return super().create_task(coro, **options)
+        task: asyncio.Task[Any] = SimTask(coro, loop=self, **options)
+        _tasks.add(task)
+        return task
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """Report an exception that no code has handled, then log it as usual."""
@@ -109,12 +116,6 @@ class ThreadLoop(asyncio.BaseEventLoop):
     def remove_signal_handler(self, sig: int) -> bool:
         """Return False: no handler is ever installed."""
         return False
-
-
-def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    task: asyncio.Task[Any] = SimTask(work, loop=loop, **options)
-    _tasks.add(task)
-    return task
 
 
 def report_failed_tasks() -> None:
