@@ -270,6 +270,10 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     "items keep their headers": "an item is delivered with the headers that it was put with",
     "item ids work once": "after an item is cancelled or rescheduled, its id matches no item",
+    "job ids": (
+        "from cluster version 11, a job keeps its id and its time through retries, dead-lettering and moves, "
+        "and no two jobs have the same id"
+    ),
     "items keep their failures": "an item's last failure has no other item's reason",
     "deliveries are counted": (
         "an item's delivery count increases with each claim, and never exceeds the limit"

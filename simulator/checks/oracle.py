@@ -405,4 +405,6 @@ def _as_list(value: Any) -> Any:
 def _deep_equal(one: Any, other: Any) -> bool:
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
         return len(one) == len(other) and all(map(_deep_equal, one, other))
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_deep_equal(one[key], other[key]) for key in one)
     return bool(one == other)

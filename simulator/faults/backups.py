@@ -18,6 +18,7 @@ from raftcoord.client.net.handshake import connect_and_handshake, is_hello
 from raftcoord.client.net.resolver import Resolver
 from raftcoord.machine import Machine
 from raftcoord.objects.lock.operations import Acquire
+from raftcoord.objects.queue.operations import ClaimStamped, Put
 from raftcoord.objects.topic.operations import Publish, Read, Status
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.authorization import OpenTokenSession
@@ -27,6 +28,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
+from raftcoord.protocol.versions import JOB_IDS_SINCE
 from raftcoord.raft.interface import NUMBERS_PER_MS
 from raftcoord.runtime import Runtime
 from raftcoord.storage.snapshot.file_format import read_chunks, read_header
@@ -38,6 +40,8 @@ from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.faults.mixed_versions import NEXT_RELEASE, machine_of
+from simulator.kinds.queue_jobs import id_of, split_stamp
+from simulator.kinds.queue_model import Queues
 from simulator.kinds.topic import Topics
 
 NAME: Final = "o1"
@@ -257,7 +261,7 @@ def check_restores(backups: list[Backup], oracle: Oracle, now_s: float) -> None:
     """
     topics = oracle.model.of(Topics)
     end_offsets = {name: ends for name in topics.history if (ends := max(_ends_of(topics, name), default=0))}
-    highest = max(oracle.last_number, *end_offsets.values(), 0)
+    highest = max(oracle.last_number, *end_offsets.values(), *oracle.model.of(Queues).job_ids.issued, 0)
     now_ms = STARTED_AT_MS + int(now_s * 1000)
     for backup in backups:
         for attempt_number in range(2):
@@ -309,7 +313,7 @@ def _ends_of(topics: Topics, name: bytes) -> Iterator[int]:
 
 
 def _numbers_of(machine: Machine, topics: list[bytes]) -> list[int]:
-    """Issue a session id, fencing token, revision and topic offsets in a restored cluster; return them.
+    """Issue a session id, fencing token, revision, job id and topic offsets in a restored cluster.
 
     Operations that are rejected because the backed-up store was full contribute no number.
     """
@@ -319,8 +323,15 @@ def _numbers_of(machine: Machine, topics: list[bytes]) -> list[int]:
     session = machine.apply(0, [Command(0, 0, 0, opening)]).results[0][1]
     operations = [Acquire([b"new"], 1, False), Set(b"new", b"\x01")]
     operations += [Publish(name, 10, 1000, 0, [b"\x01"]) for name in (*topics, b"new")]
+    if machine.version >= JOB_IDS_SINCE:
+        operations += [Put(b"new", [b"\x01"], None, wait=False), ClaimStamped(b"new", wait=False)]
     commands = [
         Command(session, number, 0, operation) for number, operation in enumerate(operations, start=1)
     ]
-    payloads = [payload for code, payload in machine.apply(0, commands).results if code == Code.OK]
-    return [session, *(payload if isinstance(payload, int) else payload[0] for payload in payloads)]
+    numbers = [session]
+    for operation, (code, payload) in zip(operations, machine.apply(0, commands).results, strict=True):
+        if code == Code.OK and isinstance(operation, ClaimStamped):
+            numbers.append(id_of(split_stamp(payload[0]["values"][0])[0]))
+        elif code == Code.OK and not isinstance(operation, Put):
+            numbers.append(payload if isinstance(payload, int) else payload[0])
+    return numbers

@@ -7,7 +7,7 @@ items.
 
 from collections.abc import Sequence
 
-from raftcoord.objects.queue.operations import GroupStep, SkipStep
+from raftcoord.objects.queue.operations import GroupStep, SkipJobStep, SkipStep
 from simulator.kinds.queue_records import Item, Queue
 from simulator.model import limits
 from simulator.model.store import Model
@@ -29,9 +29,11 @@ def _next_leftover(queue: Queue) -> Item | None:
     return _leftover_of(queue, min(groups)[1]) if groups else None
 
 
-def item_to_skip(queue: Queue, claimed: list[Item], step: SkipStep) -> Item | None:
+def item_to_skip(queue: Queue, claimed: list[Item], step: SkipStep | SkipJobStep) -> Item | None:
     """Return the item that `SkipItem` takes, or None. `claimed` has the claimed items, oldest claim first."""
     holders = [item for item in queue.listed + claimed if item.has_slot and is_in_group(item, step)]
+    if isinstance(step, SkipJobStep):
+        return next((item for item in holders if item.job and item.job.has_id(step.job_id)), None)
     if step.item is not None:
         return next((item for item in holders if step.item in (item.blocker_id, item.place)), None)
     troubled = [item for item in holders if item.has_snoozed or item.deliveries > (item in claimed)]

@@ -8,6 +8,7 @@ import msgpack
 
 from raftcoord.objects.queue import operations as ops
 from raftcoord.objects.queue.options import Declared
+from simulator.kinds.queue_jobs import Job
 from simulator.model import limits
 from simulator.model.store import Number
 
@@ -74,13 +75,20 @@ class Item:
     is_cleared: bool = False  # its group was cleared while it was claimed
     blocker_id: ops.Place | None = None  # as a listing of its group has shown it
     is_rescheduled: bool = False  # its blocker id may then change
+    job: Job | None = None  # from its put or its first claim at cluster version 11
 
     def for_other_queue(self, *, keeps_key: bool) -> Item:
         """Return the item as it enters a dead-letter queue, or returns from one. Its key is dormant."""
         item = Item(self.value, None, self.priority, self.headers, failure=self.failure, group=self.group)
+        item.job = self.job
         if keeps_key:
             item.dead_key = self.dead_key if self.key is None else (self.key, self.once_for_ms)
         return item
+
+    @property
+    def given_key(self) -> bytes | None:
+        """The key that it was put with, even if it is a dead letter."""
+        return self.dead_key[0] if self.dead_key else self.key
 
     @property
     def crashes(self) -> int:

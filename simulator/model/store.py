@@ -74,6 +74,15 @@ class Offset:
     places: int
 
 
+class Reshaped(list[Any]):
+    """The expected parts of a result whose layout the model does not predict."""
+
+    @staticmethod
+    def reshape(actual: Any) -> list[Any]:
+        """Return the parts of an actual result."""
+        raise NotImplementedError
+
+
 def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
     """Whether `actual` matches `expected`. Binds unknown numbers, and passes each value to `on_new`."""
     if expected is ANYTHING:
@@ -85,6 +94,8 @@ def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
         return bool(actual == expected.value)
     if isinstance(expected, Offset):
         return type(actual) is int and compare(expected.start, actual - expected.places, on_new)
+    if isinstance(expected, Reshaped):
+        actual = expected.reshape(actual)
     if isinstance(expected, list | tuple):
         return (
             isinstance(actual, list | tuple)
