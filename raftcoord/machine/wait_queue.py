@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
+from raftcoord.protocol.fenced import Fenced, Guards
 from raftcoord.protocol.operation import Operation
 
 WAITERS_PER_OBJECT_MAX: Final = 100_000
@@ -35,7 +36,9 @@ class Kind(Protocol):
 
 
 class Waiter:
-    """An immutable record of one registered wait: its operation, its session and the object it waits for.
+    """One registered wait: its operation, its session and the object it waits for.
+
+    It never changes after the command that registers it.
 
     Attributes:
         started_ms: the cluster time of registration; 0 if that was before cluster version 2.
@@ -60,6 +63,16 @@ class Waiter:
         self.sequence = sequence
         self.operation = operation
         self.encoded = [session, sequence, operation, *([started_ms] if started_ms else ())]
+        self.size_bytes = SLOT_BYTES + size_of(self.encoded)
+
+    @property
+    def guards(self) -> Guards | None:
+        """The conditions of a fenced write, or None."""
+        return stored.guards if isinstance(stored := self.encoded[2], Fenced) else None
+
+    def fence(self, fenced: Fenced[Any]) -> None:
+        """Store the operation as it was logged, with its guards. This changes `size_bytes`."""
+        self.encoded[2] = fenced
         self.size_bytes = SLOT_BYTES + size_of(self.encoded)
 
     def __repr__(self) -> str:

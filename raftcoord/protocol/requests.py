@@ -15,7 +15,7 @@ Invariants:
 """
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Annotated, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, Union, get_args
 
 import msgpack
@@ -23,8 +23,17 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import Fenced
 from raftcoord.protocol.frames import FrameError, TooManyParts, decode_payload
-from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX, Blob, Counter, Operation, name_of
+from raftcoord.protocol.operation import (
+    BATCH_ITEMS_MAX,
+    SEQUENCE_MAX,
+    Blob,
+    Counter,
+    LeaderOperation,
+    Operation,
+    name_of,
+)
 from raftcoord.protocol.values import VALUE_BYTES_MAX, version_of
 
 TIME_MS_MAX: Final = 2**62
@@ -72,8 +81,13 @@ class Command(Struct, Generic[_O], array_like=True, forbid_unknown_fields=True, 
     operation: _O
 
 
-def _union_of(operations: Iterable[type[Operation[Any]]]) -> Any:
-    return Union[tuple(sorted(operations, key=tag_of))]  # noqa: UP007  # the types are known only at run time
+def _union_of(operations: Operations) -> Any:
+    """Return the type of these operations. If `Fenced` is among them, it can wrap their client writes."""
+    members: list[Any] = sorted(operations - {Fenced}, key=tag_of)
+    writes = frozenset(each for each in members if each.is_write and not issubclass(each, LeaderOperation))
+    if writes and Fenced in operations:
+        members.append(Fenced[_union_of(writes)])  # type: ignore[misc]
+    return Union[tuple(members)]  # noqa: UP007  # the types are known only at run time
 
 
 def tag_of(operation: type[Operation[Any]]) -> int:
@@ -216,7 +230,7 @@ def _value_fields(part: type[Struct]) -> tuple[str, ...]:
 def _has_values(kind: Any) -> bool:
     if isinstance(kind, type) and issubclass(kind, Struct):
         return bool(_value_fields(kind))
-    return kind == Blob or any(map(_has_values, get_args(kind)))
+    return kind == Blob or isinstance(kind, TypeVar) or any(map(_has_values, get_args(kind)))
 
 
 def validate_operation(plain: Any, operations: Operations) -> Rejection | None:
@@ -226,11 +240,18 @@ def validate_operation(plain: Any, operations: Operations) -> Rejection | None:
     except DECODE_ERRORS as error:
         tag = plain[0] if type(plain) is list and plain else None
         operation = _by_tag(operations).get(tag) if type(tag) is int else None
+        if operation is Fenced and len(plain) > 1 and (reason := _validate_write(plain[1], operations)):
+            return reason
         if operation is not None:
             return _validate_fields(operation, plain[1:]) or _rejection(operation, str(error))
         # Show only an int, because repr fails on deeply nested values.
         return _unknown_operation(tag if type(tag) is int else type(tag).__name__)
     return None
+
+
+def _validate_write(plain: Any, operations: Operations) -> Rejection | None:
+    """Return the rejection that the write inside a `Fenced` would get by itself. Nesting cannot recurse."""
+    return validate_operation(plain, operations - {Fenced})
 
 
 def _unknown_operation(shown: int | str) -> Rejection:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftcoord.protocol.fenced import unfenced
 from raftcoord.protocol.operation import Needs, Operation, name_of
 from raftcoord.protocol.permissions import required_permissions
 from raftcoord.runtime.load_shedding import from_busiest_host
@@ -162,7 +163,7 @@ class Audit:
     ) -> None:
         """Record a client's write and its result code."""
         names = [needed.pattern for needed in required_permissions(operation) if needed.needs is Needs.WRITE]
-        kind = name_of(type(operation))
+        kind = name_of(type(unfenced(operation)))
         entry = {"event": "write", "token": principal, "peer": peer, "session": session}
         _write(entry | {"operation": kind, "names": names, "code": code})
 
