@@ -1,7 +1,7 @@
-"""Checks revocable grants with commits: a claim can time out, and a semaphore be deleted, without notice.
+"""Checks revocable grants with commits, until the cluster is at version 11 and `tokens.py` takes over.
 
 A write that fits into a commit is applied atomically with the check. Any other write is sent only after the
-check has passed. `send_if_held` is the only entry, so a request that carries the tokens can replace it.
+check has passed.
 """
 
 from collections.abc import Awaitable, Callable

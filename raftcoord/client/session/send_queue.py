@@ -19,6 +19,7 @@ from raftcoord.client.session.call import Call
 from raftcoord.client.session.read_cache import ReadCache
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import BadRequest, Code, Overloaded, RaftcoordError, ValueTooLarge
+from raftcoord.protocol.fenced import Fenced
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.runtime import Runtime
 
@@ -109,7 +110,10 @@ class SendQueue:
         if self._read_cache.slots:
             self._read_cache.on_send(call.operation)
         try:
-            frame = encode_frame((call.sequence, acked, call.operation))
+            if call.guards is None:
+                frame = encode_frame((call.sequence, acked, call.operation))
+            else:
+                frame = encode_frame((call.sequence, acked, Fenced(call.operation, call.guards)))
         except (TypeError, ValueError, OverflowError) as error:
             self._drop(call, BadRequest(f"cannot encode an argument: {error}"))
             return
