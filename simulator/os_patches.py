@@ -32,6 +32,7 @@ from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
 from raftcoord.objects.queue.handles import last_failure
 from raftcoord.protocol.authentication import Credential
+from raftcoord.protocol.sessions import Origin
 from raftcoord.runtime.system import sockets as system_sockets
 from raftcoord.runtime.threads import map_in_threads, start_thread
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
@@ -280,6 +281,11 @@ def with_os_patches() -> Iterator[None]:
             (admin, "secrets", tokens),
             (handle, "uuid", names),
             (default_name, "generate", lambda: f"client-{names.uuid4().hex[:8]}"),
+            (
+                default_name,
+                "origin_for",
+                lambda name: Origin("host", 1) if name[-1:] < "8" else None,
+            ),  # about half
             (observer, "client_context", lambda: client_context() if current_program() is None else _Tls()),
             (
                 observer,

@@ -17,9 +17,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftcoord.machine.outcome import STALE, WAITING, Result
-from raftcoord.machine.sizes import FIXED_SIZE_TYPES, SLOT_BYTES, size_of
+from raftcoord.machine.sizes import FIXED_SIZE_TYPES, SLOT_BYTES, size_of, size_of_stored
 from raftcoord.machine.wait_queue import Kind, Waiter
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.sessions import Origin
 
 OPEN_SEQUENCES_MAX: Final = 100_000
 
@@ -40,6 +41,22 @@ class Loan(Protocol):
         """Return the snapshot fields."""
 
 
+class StoredOrigin:
+    """A session's host and process. Snapshots keep it in a table of its own, after the sessions."""
+
+    __slots__ = ("mark", "parts", "session_id", "size_bytes")
+    tag: Final = "origins"
+
+    def __init__(self, session_id: int, origin: Origin) -> None:
+        self.session_id, self.parts = session_id, {"host": origin.host, "pid": origin.pid}
+        self.mark = -1  # it never changes, so every snapshot reads it in place
+        self.size_bytes = size_of_stored(self.fields())  # counts toward its session
+
+    def fields(self) -> list[Any]:
+        """Return the snapshot fields."""
+        return [self.session_id, self.parts]
+
+
 class Session:
     """A session's cached results, waits, loans and holds. Call `Context.touch` before changing it."""
 
@@ -56,6 +73,7 @@ class Session:
         "loans",
         "mark",
         "nonce",
+        "origin",
         "payload_bytes",
         "registered",
         "results",
@@ -74,6 +92,7 @@ class Session:
         self.ttl_ms = ttl_ms
         self.client_name = client_name
         self.token = token  # the principal that opened the session
+        self.origin: StoredOrigin | None = None
         self.mark = mark
         self.is_ending = False  # accepts no more commands, and is removed with its last wait
         self.has_expired = False  # why it is ending; False before cluster version 5

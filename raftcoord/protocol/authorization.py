@@ -6,7 +6,7 @@ All of them are idempotent, because an operator whose connection breaks before t
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from raftcoord.protocol.operation import Duration, LeaderOperation, Operation
 from raftcoord.protocol.permissions import Permissions
@@ -16,8 +16,10 @@ from raftcoord.protocol.sessions import (
     SESSION_TTL_MS_MIN,
     Nonce,
     OpenSession,
+    Origin,
 )
 from raftcoord.protocol.tokens import ANONYMOUS, NAME_LENGTH_MAX, SEAL_BYTES
+from raftcoord.protocol.versions import SESSION_ORIGIN_SINCE
 
 ACCESS_KEY: Final = "access"  # key of the authentication mode in the cluster metadata
 SECRETS_MAX: Final = 2  # the old and the new cluster secret, during a rotation
@@ -49,6 +51,24 @@ class OpenTokenSession(LeaderOperation[int], tag=192):
     ttl_ms: Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
     client_name: Annotated[str, Meta(max_length=CLIENT_NAME_BYTES_MAX)]
     token: TokenName
+
+
+class OpeningOptions(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, gc=False):
+    """The optional parts of a new session, encoded as a map."""
+
+    token: Annotated[str, Meta(max_length=NAME_LENGTH_MAX)] = ANONYMOUS
+    origin: Origin | None = None
+
+
+class OpenSessionMapped(LeaderOperation[int], tag=206):
+    """Like `OpenSession` or `OpenTokenSession`, and record the client's host and process."""
+
+    label: ClassVar[str] = "authorization_open_session_mapped"
+    since: ClassVar[int] = SESSION_ORIGIN_SINCE
+    nonce: Nonce
+    ttl_ms: Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
+    client_name: Annotated[str, Meta(max_length=CLIENT_NAME_BYTES_MAX)]
+    options: OpeningOptions
 
 
 class AddToken(LeaderOperation[None], tag=193):
@@ -131,8 +151,12 @@ class ObserveAccess(LeaderOperation[None], tag=200):
     for_ms: Duration
 
 
-def open_session_operation(nonce: bytes, ttl_ms: int, client_name: str, principal: str) -> Operation[int]:
+def open_session_operation(
+    nonce: bytes, ttl_ms: int, client_name: str, principal: str, origin: Origin | None = None
+) -> Operation[int]:
     """Return the operation that opens a session for a token, or for an unauthenticated client."""
+    if origin is not None:
+        return OpenSessionMapped(nonce, ttl_ms, client_name, OpeningOptions(principal, origin))
     if principal == ANONYMOUS:
         return OpenSession(nonce, ttl_ms, client_name)
     return OpenTokenSession(nonce, ttl_ms, client_name, principal)

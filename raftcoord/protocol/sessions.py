@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import (
@@ -14,9 +14,10 @@ from raftcoord.protocol.operation import (
     ReadOperation,
     WriteOperation,
 )
-from raftcoord.protocol.versions import RELAY_SINCE
+from raftcoord.protocol.versions import RELAY_SINCE, SESSION_ORIGIN_SINCE
 
 CLIENT_NAME_BYTES_MAX: Final = 128
+HOST_CHARS_MAX: Final = 64  # Linux's limit; a client truncates a longer host name
 SESSIONS_LISTED: Final = 1000
 SESSION_TTL_MS_MIN: Final = 500
 SESSION_TTL_MS_MAX: Final = 3_600_000
@@ -25,6 +26,13 @@ NONCE_BYTES: Final = 16
 
 Nonce: TypeAlias = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Sessions: TypeAlias = Annotated[list[Counter], Meta(max_length=BATCH_ITEMS_MAX)]
+
+
+class Origin(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Where a session's client says that it runs. Only for display, and encoded as a map."""
+
+    host: Annotated[str, Meta(pattern=rf"\A[!-~]{{1,{HOST_CHARS_MAX}}}\Z")]  # printable ASCII, without spaces
+    pid: Annotated[int, Meta(ge=0, lt=2**32)]
 
 
 class ExpireSessions(LeaderOperation[None], tag=1):
@@ -99,4 +107,13 @@ class ClientNames(ReadOperation[list[str]], tag=8):
 
     label: ClassVar[str] = "session_client_names"
     needs: ClassVar[Needs] = Needs.READ
+    sessions: Sessions
+
+
+class SessionOrigins(ReadOperation[list[Any]], tag=207):
+    """Return each session's origin as {host, pid}, or None if the session has none or has ended."""
+
+    label: ClassVar[str] = "session_session_origins"
+    needs: ClassVar[Needs] = Needs.READ
+    since: ClassVar[int] = SESSION_ORIGIN_SINCE
     sessions: Sessions

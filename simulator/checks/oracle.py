@@ -20,7 +20,7 @@ from raftcoord.objects.barrier.operations import Leave
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit, UseReserve
-from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.authorization import OpenSessionMapped, OpenTokenSession
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
@@ -48,7 +48,8 @@ from simulator.model.tokens import TokenModel
 
 _decode: Final = entry_decoder(
     Machine(KINDS).requests
-    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
+    | {OpenSession, OpenTokenSession, OpenSessionMapped}
+    | {ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
     | {SetEpoch, SetEpochRange, SetPrefixQuota}
     | ClusterModel.operations
     | TokenModel.operations
@@ -155,7 +156,7 @@ class Oracle:
         session, sequence, operation = command.session, command.sequence, command.operation
         if result[0] == Code.WAITING:
             self.waited.add((session, sequence))
-        if isinstance(operation, OpenSession | OpenTokenSession):
+        if isinstance(operation, OpenSession | OpenTokenSession | OpenSessionMapped):
             self.model.effects = []
             self._open_session(operation, result)
             return
@@ -244,7 +245,9 @@ class Oracle:
             what = name_of(type(operation))
             self._holder_changes.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
 
-    def _open_session(self, operation: OpenSession | OpenTokenSession, result: tuple[int, Any]) -> None:
+    def _open_session(
+        self, operation: OpenSession | OpenTokenSession | OpenSessionMapped, result: tuple[int, Any]
+    ) -> None:
         (code, session), nonce = result, operation.nonce
         existing_session = self._nonces.get(nonce)
         owner = self.tokens.owner_of_new_session(operation, existing_session)

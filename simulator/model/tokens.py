@@ -7,6 +7,7 @@ from raftcoord.protocol.authorization import (
     AddToken,
     GrantRights,
     ObserveAccess,
+    OpenSessionMapped,
     OpenTokenSession,
     RemoveToken,
     RevokeRights,
@@ -99,7 +100,7 @@ class TokenModel:
             raise Violation("a session ends with its token", text)
 
     def owner_of_new_session(
-        self, operation: OpenSession | OpenTokenSession, existing_session: int | None
+        self, operation: OpenSession | OpenTokenSession | OpenSessionMapped, existing_session: int | None
     ) -> str | None:
         """Return the owner of a session that is being opened, or None if the request must be denied.
 
@@ -107,6 +108,8 @@ class TokenModel:
             existing_session: the session that was already opened with the same nonce, if any.
         """
         owner = operation.token if isinstance(operation, OpenTokenSession) else ANONYMOUS
+        if isinstance(operation, OpenSessionMapped):
+            owner = operation.options.token
         may_have_it = (
             self.admits(owner) if existing_session is None else self.owners[existing_session] == owner
         )

@@ -16,7 +16,7 @@ from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
 from raftcoord.objects.variable.operations import Reserve, Swap
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.sessions import ClientNames
+from raftcoord.protocol.sessions import ClientNames, SessionOrigins
 from simulator.checks.oracle import Oracle
 from simulator.kind import Call, Theme
 from simulator.kinds import THEMES
@@ -33,6 +33,7 @@ NOT_HERE = {
     *(Take, GiveBack, Until),  # sent only before cluster version 10
     Swap,  # sent in `dask_programs`, by a shared client that this test does not watch
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
+    SessionOrigins,  # sent only by operator tools
     *(Append, CommitWithAppend, TimeOfDay),  # sent only by the HTTP gateway
 }
 

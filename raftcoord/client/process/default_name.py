@@ -12,7 +12,7 @@ import socket
 import sys
 from typing import Final
 
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, HOST_CHARS_MAX, Origin
 
 PATTERN: Final = re.compile(r".*@(?P<host>[^@]+):(?P<pid>[0-9]+)-[0-9a-f]{8}")
 
@@ -32,6 +32,14 @@ def generate(program: str | None = None) -> str:
     host = _truncate(socket.gethostname(), free_bytes * 2 // 3)
     program = (program or _worker or _program()).rpartition("://")[2]  # a Dask worker's name may be its URL
     return f"{_truncate(program, free_bytes - len(host.encode()))}@{host}{suffix}".replace("/", "_")
+
+
+def origin_for(name: str) -> Origin | None:
+    """Return the host and process for a session to record; None if the client's `name` shows them."""
+    host, pid = socket.gethostname(), os.getpid()
+    if (default := PATTERN.fullmatch(name)) and default["pid"] == str(pid):
+        return None
+    return Origin(re.sub("[^!-~]", "?", host[:HOST_CHARS_MAX]) or "?", pid)
 
 
 def _program() -> str:
