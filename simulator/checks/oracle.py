@@ -14,6 +14,8 @@ Checked invariants:
 from collections.abc import Callable, Container, Iterator
 from typing import Any, Final
 
+from msgspec.structs import asdict
+
 from raftcoord.machine import Applied, Machine
 from raftcoord.machine.outcome import Completed
 from raftcoord.objects.barrier.operations import Leave
@@ -23,6 +25,7 @@ from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.authorization import OpenSessionMapped, OpenTokenSession
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import unfenced
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
@@ -129,7 +132,7 @@ class Oracle:
         self.model.advance(now_ms, applied)
         served = self._compare_effects(self.model.effects, applied.completed)
         for command, result in zip(commands, applied.results, strict=True):
-            operation = command.operation
+            operation = unfenced(command.operation)
             write = operation.write if isinstance(operation, UseReserve) else operation
             self._floor = self.last_number if isinstance(write, Commit) else None
             self._apply_command(command, result, ended)
@@ -153,7 +156,7 @@ class Oracle:
     def _apply_command(
         self, command: Command[Operation[Any]], result: tuple[int, Any], ended: list[int]
     ) -> None:
-        session, sequence, operation = command.session, command.sequence, command.operation
+        session, sequence, operation = command.session, command.sequence, unfenced(command.operation)
         if result[0] == Code.WAITING:
             self.waited.add((session, sequence))
         if isinstance(operation, OpenSession | OpenTokenSession | OpenSessionMapped):
@@ -197,7 +200,7 @@ class Oracle:
             ended.append(session)
         if result[0] == Code.READ_AGAIN:
             self.model.sent_to_read.add((session, sequence))
-        expected = self.model.apply(session, sequence, command.acked, operation, result)
+        expected = self.model.apply(session, sequence, command.acked, command.operation, result)
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
         if result[0] not in (Code.WAITING, Code.BUSY) and session:
@@ -267,7 +270,8 @@ class Oracle:
                 raise Violation("no early session expiry", text)
             self._new_number(session, f"session {session}")
             self._nonces[nonce] = session
-            self.model.sessions[session] = Session(operation.client_name)
+            origin = operation.options.origin if isinstance(operation, OpenSessionMapped) else None
+            self.model.sessions[session] = Session(operation.client_name, origin and asdict(origin))
             self.tokens.owners[session] = owner
 
     def _forget_nonces(self) -> None:

@@ -108,6 +108,7 @@ def state_of(machine: Machine) -> list[Any]:
     values += [record.fields() for record in context.serving.snapshot_objects()]
     for session in context.sessions.values():
         values += [session.fields(), sorted(session.holds), sorted(session.waits)]
+        values += session.origin.fields() if session.origin else []
     for kind in machine._kinds:
         values.append([item.fields() for item in kind.snapshot_objects()])
         values.append(

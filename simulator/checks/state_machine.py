@@ -15,6 +15,7 @@ import msgspec
 
 from raftcoord.machine import Machine
 from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.sessions import SessionOrigins
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
@@ -103,11 +104,19 @@ class StateChecks:
             )
         if forgotten := untracked_deadlines(machine):
             raise Violation("timely notifications", f"{name} has not scheduled the expiry of {forgotten}")
+        if count == len(self._indexes):
+            self._compare_origins(name, machine)
         digest = zlib.crc32(_encode(state_of(machine)))
         expected_digest = self._digests.setdefault(count, digest)
         if expected_digest != digest:
             last = self._indexes[count - 1] if count else 0
             raise Violation("same log, same state", f"{name} has a different state after entry {last}")
+
+    def _compare_origins(self, name: str, machine: Machine) -> None:
+        """Check the sessions' hosts and processes. Only operator tools read them, so no workload does."""
+        read = SessionOrigins(list(self.oracle.model.sessions))
+        if (actual := machine.query(read)) != (expected := self.oracle.model.read(read)):
+            raise Violation("machine", f"{name}: {read} returns {actual}, expected {expected}")
 
     def compare_snapshots(self, machines: dict[str, Machine]) -> None:
         """Check that all replicas would now write byte-identical snapshots."""

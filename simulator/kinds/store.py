@@ -143,12 +143,7 @@ class Store(ObjectKind):
         return (Code.HELD, None) if is_in_use else self.store.attempt(session_id, sequence, delete)
 
     def do_commit(self, session_id: int, sequence: int, operation: ops.Commit) -> OperationResult:
-        held = {
-            hold.fence.value
-            for kind in self.store.kinds.values()
-            for hold in kind.held()
-            if hold.session == session_id
-        }
+        held = self.store.tokens_of(session_id)
         for position, condition in enumerate(operation.conditions):
             if isinstance(condition, ops.Holds):
                 is_met = condition.fence in held

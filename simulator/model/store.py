@@ -11,6 +11,7 @@ Invariants:
   1. The readable state of an object is an immutable value, which later commands do not change.
 """
 
+import copy
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -20,9 +21,10 @@ from raftcoord.machine import Applied
 from raftcoord.machine.deadlines import lane_of
 from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import Fenced
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
-from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
+from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return, SessionOrigins
 from raftcoord.protocol.versions import THIS_RELEASE
 from simulator.model import limits
 from simulator.model.deferral import Deferral
@@ -145,6 +147,7 @@ class Wait:
     session: int
     sequence: int
     operation: Operation[Any]
+    tokens: tuple[int, ...] = ()  # of a fenced write
 
     @property
     def kind(self) -> str:
@@ -182,6 +185,7 @@ class Session:
     """A session's deduplication state: the confirmed floor and the stored results."""
 
     name: str = ""
+    origin: dict[str, Any] | None = None
     floor: int = 0
     results: dict[int, OperationResult] = field(default_factory=dict)
     completed_waits: list[int] = field(default_factory=list)
@@ -209,12 +213,14 @@ class ObjectKind:
         tag: its key in `Model.counts`.
         may_remain: whether its objects may exist after all sessions have ended.
         has_objects: False for a kind that has only operations.
+        rechecks_tokens: whether a fenced wait has its effect only when it is served.
     """
 
     prefix: ClassVar[str]
     tag: ClassVar[str]
     may_remain: ClassVar[bool] = True
     has_objects: ClassVar[bool] = True
+    rechecks_tokens: ClassVar[bool] = False
 
     def __init__(self, store: Model) -> None:
         self.store = store
@@ -257,7 +263,7 @@ class ObjectKind:
         """Handle a successful write to an object of any kind."""
 
     def on_wait_abandoned(self, wait: Wait) -> None:
-        """Handle a wait that was cancelled, or whose session ended."""
+        """Handle a wait that was cancelled or fenced, or whose session ended."""
 
     def end(self, ended: list[int], fences: set[Number]) -> None:
         """Take back the loans of the `ended` sessions, and release the grants with these `fences`."""
@@ -385,20 +391,34 @@ class Model:
         limit = (Code.LIMIT, actual[1]) if actual[0] == Code.LIMIT else None
         if limit == limits.READERS_FULL and self.is_read_only(session_id):
             return limit
+        tokens: tuple[int, ...] = ()
+        if isinstance(operation, Fenced):
+            tokens = tuple(one.first + n for one in operation.guards.held for n in range(one.count))
+            operation = operation.write
         if self.deferral.is_active:
             if actual[0] == Code.BUSY:
                 return Code.BUSY, actual[1]
             self.deferral.check_result(session_id, operation, actual)
             if isinstance(operation, Cancel) and actual[1] == [Code.READ_AGAIN, None]:
                 self.sent_to_read.add((session_id, operation.target))
-        rejection = limits.rejection(self, session_id, operation, limit)
+        rejection = self._fencing_refusal(session_id, tokens) or limits.rejection(
+            self, session_id, operation, limit
+        )
         result = rejection or self.attempt(session_id, sequence, operation)
         if result is None:
-            self.waits.append(Wait(session_id, sequence, operation))
+            self.waits.append(Wait(session_id, sequence, operation, tokens))
             return WAITING
         if not isinstance(operation, CloseSession):
             session.results[sequence] = result
         return result
+
+    def tokens_of(self, session_id: int) -> set[int | None]:
+        """Return the fencing tokens that a session holds."""
+        return {hold.fence.value for hold in self._held() if hold.session == session_id}
+
+    def _fencing_refusal(self, session_id: int, tokens: tuple[int, ...]) -> OperationResult | None:
+        held = self.tokens_of(session_id) if tokens else set()
+        return next(((Code.FENCED, token) for token in tokens if token not in held), None)
 
     def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> OperationResult | None:
         """Try an operation and return its result, or None if it has to wait."""
@@ -426,7 +446,7 @@ class Model:
     def state(self, key: ObjectKey) -> Any:
         """Return an object's readable state, or None if it does not exist."""
         if key == _SESSIONS:
-            return {number: session.name for number, session in self._all_sessions.items()}
+            return {number: (session.name, session.origin) for number, session in self._all_sessions.items()}
         return self.kinds[key[0]].state(key[1])
 
     def final_reads(self, key: ObjectKey) -> Iterable[Operation[Any]]:
@@ -451,8 +471,13 @@ class Model:
         result: OperationResult | None = self._method("read", operation)(state, operation)
         return result
 
-    def read_client_names(self, names: dict[int, str] | None, operation: ClientNames) -> OperationResult:
-        return Code.OK, [(names or {}).get(session_id, "") for session_id in operation.sessions]
+    def read_client_names(self, state: dict[int, Any] | None, operation: ClientNames) -> OperationResult:
+        return Code.OK, [(state or {}).get(number, ("", None))[0] for number in operation.sessions]
+
+    def read_session_origins(
+        self, state: dict[int, Any] | None, operation: SessionOrigins
+    ) -> OperationResult:
+        return Code.OK, [(state or {}).get(number, ("", None))[1] for number in operation.sessions]
 
     # Confirmation.
 
@@ -641,7 +666,15 @@ class Model:
         """Finish a wait if that is possible, and return whether it was."""
         if self.deferral.defers_grant(wait):
             return False
-        result = self.attempt(wait.session, wait.sequence, wait.operation)
+        kind = self.kinds[wait.kind]
+        refusal = self._fencing_refusal(wait.session, wait.tokens) if kind.rechecks_tokens else None
+        # A wait that has lost a token stays in its wait queue until it could be served.
+        result = (copy.deepcopy(self) if refusal else self).attempt(
+            wait.session, wait.sequence, wait.operation
+        )
+        if refusal and result is not None:
+            kind.on_wait_abandoned(wait)
+            result = refusal
         if result is not None:
             self.finish(wait, result)
         return result is not None

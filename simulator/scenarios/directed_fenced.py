@@ -43,7 +43,7 @@ def fencing_rules(seed: int) -> Scenario:
     kinds = rng.choice(
         (
             ("fenced_holder",),
-            (*JOB_CALLS, "skip_fenced_job"),
+            (*JOB_CALLS, "skip_fenced_job", "fenced_wait"),
             ("fenced_holder", "shared_delegate", *JOB_CALLS),
         )
     )

@@ -33,6 +33,7 @@ from simulator.scenarios.scenario import Step
 
 _GUARDED: Final = "guarded by a grant"  # a variable; each value is [fencing token, description]
 _TIME_LIMIT_S: Final = 0.3
+_WAIT_S: Final = 0.4  # of a call that waits under a claim
 _WRITES: Final = 3  # under one grant
 _LATER_JOBS: Final = 4
 _SHARED_AFTER_S: Final = 60
@@ -214,6 +215,39 @@ async def _skip_job(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, step.kind, None, _jobs(caller, step).skip("only"))
 
 
+async def _wait_under_claim(caller: Caller, step: Step, value: str) -> None:
+    """Let a job's put, get, claim or take wait, revoke the job's claim, and then let the call be served."""
+    client, program = caller.objects.client, caller.objects.program
+    jobs, other = aio.Queue[str](value, client=client), aio.Queue[str](f"{value} other", 1, client=client)
+    limit = aio.RateLimit(value, 1, per=_WAIT_S / 2, client=client)
+    prepare, wait, unblock = (
+        (lambda: other.put(value, 0), lambda: other.put(value, _WAIT_S), lambda: other.get(_WAIT_S)),
+        (other.qsize, lambda: other.get(_WAIT_S), lambda: other.put(value, 0)),
+        (other.qsize, lambda: other.claim_many(2, _WAIT_S), lambda: other.put(value, 0)),
+        (lambda: limit.acquire(timeout=0), lambda: limit.acquire(timeout=_WAIT_S), other.qsize),
+    )[step.count - 1]
+
+    async def intervene() -> None:
+        await asyncio.sleep(_WAIT_S / 4)
+        await attempt(program, lambda api, client: jobs.skip("only", drop=True))
+        await attempt(program, lambda api, client: unblock())
+
+    async def work() -> None:
+        await prepare()
+        await jobs.put(value, group="only")
+        intervention = asyncio.create_task(
+            intervene()
+        )  # it starts before the claim, so that is not its fence
+        try:
+            async with jobs.claim(step_timeout_s(step)):
+                await wait()
+        finally:
+            await intervention
+            await attempt(program, lambda api, client: other.delete())
+
+    await caller.call(step, step.kind, None, work())
+
+
 async def _retry_as_leftover(caller: Caller, step: Step, value: str) -> None:
     """Fail a job whose delegate then retries a write, and swallows the errors (invariants 3 and 5)."""
     holder, jobs = _Holder(caller, step, value), aio.Queue[str](value, client=caller.objects.client)
@@ -273,6 +307,7 @@ CALLS: Final = (
     Call("fenced_holder", 1, _hold_lock),
     *(Call(name, 1, _run_job) for name in JOB_CALLS),
     Call("skip_fenced_job", 1, _skip_job),
+    Call("fenced_wait", 1, _wait_under_claim),
     Call("retrying_leftover", 1, _retry_as_leftover),
     Call("shared_delegate", 1, _share_delegate),
 )
