@@ -1,6 +1,6 @@
 """The check of job ids that the queue workloads share: an item keeps its id, and no two items have the same.
 
-A delivery has no id before cluster version 11, or through a client or gateway of an older release.
+Not checked: items that were put before cluster version 11, and deliveries through an older client or gateway.
 """
 
 from collections.abc import Iterable, Iterator
@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Problem
-from raftcoord import UnsupportedVersion
 
 
 class Sighting(NamedTuple):
@@ -20,11 +19,8 @@ class Sighting(NamedTuple):
 
 
 def job_id_of(claim: Any) -> str | None:
-    """Return a claim's job id, or None if it has none."""
-    try:
-        return getattr(claim, "id", None)
-    except UnsupportedVersion:
-        return None
+    """Return a claim's job id, or None if it may have none. Reading a missing id would stop a worker."""
+    return claim.id if getattr(claim, "enqueued_at", None) else None
 
 
 def check_job_ids(sightings: Iterable[Sighting]) -> Iterator[Problem]:

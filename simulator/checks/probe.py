@@ -121,6 +121,7 @@ def size_of_store(machine: Machine) -> int:
     """Compute the size of the store in bytes with a full scan."""
     stored = [
         *machine._context.sessions.values(),
+        *(session.origin for session in machine._context.sessions.values() if session.origin),
         *machine.tokens.snapshot_objects(),
         *machine._context.tombstones.snapshot_objects(),
         *(item for kind in machine._kinds for item in kind.snapshot_objects()),

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 
-from raftcoord import CallTimeout, Client, Queue, UnsupportedVersion, Variable, __version__
+from raftcoord import CallTimeout, Client, Queue, Variable, __version__
 
 BATCH = 10
 BACKLOG_MAX = 60
@@ -23,10 +23,8 @@ def record(event, **fields):
 
 
 def record_delivery(event, claim):
-    try:
-        job_id = getattr(claim, "id", None)
-    except UnsupportedVersion:
-        job_id = None
+    # An item with a time has an id. Reading a missing id would stop the worker.
+    job_id = claim.id if getattr(claim, "enqueued_at", None) else None
     record(event, job=claim.value, id=job_id, deliveries=claim.deliveries)
 
 

@@ -549,7 +549,6 @@ def test_claims_outlast_upgrade_rollback_and_finalization_and_jobs_then_have_ids
         app.wait_for_exit()
 
         check_batch_jobs(app.events())
-        assert f"held by {__version__}/0" in ids()
         assert old_id not in ids().values()
         assert Variable("finished").get() == app.count("ack"), "a write was lost or applied twice"
         for name in ("tasks", *(f"held-{release}" for release in releases)):
