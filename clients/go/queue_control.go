@@ -24,7 +24,7 @@ type QueueStatus struct {
 // WaitingItem is a ready, delayed or parked item.
 type WaitingItem struct {
 	Item
-	ID               string // for ByID; it changes when the item becomes ready
+	ID               string // a position for ByID; unlike a job id, it changes when the item becomes ready
 	Priority         int
 	DeduplicationKey string `json:"deduplication_key"`
 	DueInMs          int64  `json:"due_in_ms"`     // 0 for a ready or parked item
@@ -48,7 +48,7 @@ type Selector struct{ field, value string }
 // ByKey selects the first waiting item that was put with this deduplication key.
 func ByKey(key string) Selector { return Selector{"deduplication_key", key} }
 
-// ByID selects the item with this WaitingItem.ID.
+// ByID selects the item with this job id, or with this WaitingItem.ID.
 func ByID(id string) Selector { return Selector{"id", id} }
 
 // OnlyDelayed makes Items skip the ready and parked items.
@@ -70,8 +70,12 @@ func (q *Queue) Items(ctx context.Context, visit func(WaitingItem) error, option
 
 // Claimed returns the items that workers are processing, oldest claim first.
 func (q *Queue) Claimed(ctx context.Context) ([]ClaimedItem, error) {
-	var items []ClaimedItem
-	err := visitPages[int64](ctx, q.client, "queue/claimed", object{"name": q.name}, func(item ClaimedItem) error {
+	return listClaims[ClaimedItem](ctx, q)
+}
+
+func listClaims[T any](ctx context.Context, q *Queue) ([]T, error) {
+	var items []T
+	err := visitPages[int64](ctx, q.client, "queue/claimed", object{"name": q.name}, func(item T) error {
 		items = append(items, item)
 		return nil
 	})
@@ -129,8 +133,8 @@ func (q *Queue) Cancel(ctx context.Context, item Selector) (bool, error) {
 	return q.change(ctx, "queue/cancel", object{item.field: item.value}, "cancelled")
 }
 
-// Reschedule makes one waiting item join the tail of the queue after delay, with a new ID. It
-// returns false if it is too late: no such item is waiting.
+// Reschedule makes one waiting item join the tail of the queue after delay. It keeps its job id, but gets
+// a new WaitingItem.ID. It returns false if it is too late: no such item is waiting.
 func (q *Queue) Reschedule(ctx context.Context, item Selector, delay time.Duration) (bool, error) {
 	return q.change(ctx, "queue/reschedule", object{item.field: item.value, "delay_ms": toMs(delay)}, "rescheduled")
 }

@@ -36,7 +36,7 @@ func (q *Queue) Groups(ctx context.Context, count int) ([]ItemGroup, error) {
 	return result.Groups, err
 }
 
-// OnlyBlocker makes Skip skip only the item with this ItemGroup.BlockerID, so that it is safe to repeat.
+// OnlyBlocker makes Skip skip only the item with this ItemGroup.BlockerID or job id, so that it is safe to repeat.
 func OnlyBlocker(id string) Option { return func(o object) { o["blocker_id"] = id } }
 
 // OrDrop lets Skip delete the item if the queue has no dead-letter queue.

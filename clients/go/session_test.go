@@ -103,7 +103,7 @@ func TestWritesFallBackToKeysAndReturnToNumbers(t *testing.T) {
 
 func TestWritesDoNotFallBackToKeysAfterARejectedTokenAnOldClusterOrAnOutage(t *testing.T) {
 	ctx, client := setup(t)
-	for status, code := range map[int]Code{401: ErrUnauthenticated, 409: errUpgradeNeeded, 503: ErrUnavailable} {
+	for status, code := range map[int]Code{401: ErrUnauthenticated, 409: ErrUpgradeNeeded, 503: ErrUnavailable} {
 		ctx, cancel := context.WithCancel(ctx)
 		refused, _, keys := counting(client, func(string, *http.Request, sender) (*http.Response, error) {
 			cancel()

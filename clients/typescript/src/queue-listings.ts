@@ -48,6 +48,10 @@ export interface QueueStatus {
 }
 
 interface ListedItem<T> {
+  /** Equals `Job.id`. A job that was put before cluster version 11 has none until its next claim. */
+  jobId?: string;
+  /** When the job was put, in Unix milliseconds; undefined if that was before cluster version 11. */
+  enqueuedAtMs?: number;
   value: T;
   /** How often the job was claimed, including a current claim. */
   deliveries: number;
@@ -60,7 +64,7 @@ interface ListedItem<T> {
 
 /** A ready, delayed or parked job. */
 export interface WaitingItem<T> extends ListedItem<T> {
-  /** For `cancel` and `reschedule`. It changes when the job becomes ready. */
+  /** A position for `cancel` and `reschedule`. Unlike `jobId`, it changes when the job becomes ready. */
   id: string;
   /** Undefined for a ready or parked job. */
   dueInMs?: number;

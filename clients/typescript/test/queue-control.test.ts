@@ -29,12 +29,14 @@ test("status and claimed jobs", async () => {
   await job.extend();
   const { ageMs, timeLeftMs = 0, ...listed } = (await queue.claimed())[0] ?? assert.fail();
   assert.ok(ageMs !== undefined && timeLeftMs > HOUR_MS);
-  const { fencingToken } = job;
+  const { fencingToken, id: jobId, enqueuedAtMs } = job;
   assert.deepEqual(listed, {
     value: { snake_case: 1 },
     ...content,
     deliveries: 1,
     fencingToken,
+    jobId,
+    enqueuedAtMs,
     worker: "tester",
   });
   await job.extend({ timeLimitMs: 3 * HOUR_MS });
