@@ -14,15 +14,18 @@ Checked invariants:
 from collections.abc import Callable, Container, Iterator
 from typing import Any, Final
 
+from msgspec.structs import asdict
+
 from raftcoord.machine import Applied, Machine
 from raftcoord.machine.outcome import Completed
 from raftcoord.objects.barrier.operations import Leave
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit, UseReserve
-from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.authorization import OpenSessionMapped, OpenTokenSession
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import unfenced
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
@@ -48,7 +51,8 @@ from simulator.model.tokens import TokenModel
 
 _decode: Final = entry_decoder(
     Machine(KINDS).requests
-    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
+    | {OpenSession, OpenTokenSession, OpenSessionMapped}
+    | {ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
     | {SetEpoch, SetEpochRange, SetPrefixQuota}
     | ClusterModel.operations
     | TokenModel.operations
@@ -128,7 +132,7 @@ class Oracle:
         self.model.advance(now_ms, applied)
         served = self._compare_effects(self.model.effects, applied.completed)
         for command, result in zip(commands, applied.results, strict=True):
-            operation = command.operation
+            operation = unfenced(command.operation)
             write = operation.write if isinstance(operation, UseReserve) else operation
             self._floor = self.last_number if isinstance(write, Commit) else None
             self._apply_command(command, result, ended)
@@ -152,10 +156,10 @@ class Oracle:
     def _apply_command(
         self, command: Command[Operation[Any]], result: tuple[int, Any], ended: list[int]
     ) -> None:
-        session, sequence, operation = command.session, command.sequence, command.operation
+        session, sequence, operation = command.session, command.sequence, unfenced(command.operation)
         if result[0] == Code.WAITING:
             self.waited.add((session, sequence))
-        if isinstance(operation, OpenSession | OpenTokenSession):
+        if isinstance(operation, OpenSession | OpenTokenSession | OpenSessionMapped):
             self.model.effects = []
             self._open_session(operation, result)
             return
@@ -196,7 +200,7 @@ class Oracle:
             ended.append(session)
         if result[0] == Code.READ_AGAIN:
             self.model.sent_to_read.add((session, sequence))
-        expected = self.model.apply(session, sequence, command.acked, operation, result)
+        expected = self.model.apply(session, sequence, command.acked, command.operation, result)
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
         if result[0] not in (Code.WAITING, Code.BUSY) and session:
@@ -244,7 +248,9 @@ class Oracle:
             what = name_of(type(operation))
             self._holder_changes.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
 
-    def _open_session(self, operation: OpenSession | OpenTokenSession, result: tuple[int, Any]) -> None:
+    def _open_session(
+        self, operation: OpenSession | OpenTokenSession | OpenSessionMapped, result: tuple[int, Any]
+    ) -> None:
         (code, session), nonce = result, operation.nonce
         existing_session = self._nonces.get(nonce)
         owner = self.tokens.owner_of_new_session(operation, existing_session)
@@ -264,7 +270,8 @@ class Oracle:
                 raise Violation("no early session expiry", text)
             self._new_number(session, f"session {session}")
             self._nonces[nonce] = session
-            self.model.sessions[session] = Session(operation.client_name)
+            origin = operation.options.origin if isinstance(operation, OpenSessionMapped) else None
+            self.model.sessions[session] = Session(operation.client_name, origin and asdict(origin))
             self.tokens.owners[session] = owner
 
     def _forget_nonces(self) -> None:
@@ -405,4 +412,6 @@ def _as_list(value: Any) -> Any:
 def _deep_equal(one: Any, other: Any) -> bool:
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
         return len(one) == len(other) and all(map(_deep_equal, one, other))
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_deep_equal(one[key], other[key]) for key in one)
     return bool(one == other)
