@@ -165,6 +165,14 @@ def _claim_runs(names: str, count: str, wait: str) -> queue.ClaimRuns:
     return queue.ClaimRuns(list(map(pack_name, names.split(","))), _number(count), [], wait=_FLAGS[wait])
 
 
+def _runs(runs: Any) -> Any:
+    """Show only the cause of each failure."""
+    return [
+        run | {"failures": [failure and failure[0] for failure in run["failures"]]} if "failures" in run else run
+        for run in runs
+    ]
+
+
 def _items_stamped(name: str, *words: str) -> queue.ItemsStamped:
     """Parse a listing, optionally followed by group=TEXT, job=7 and count."""
     given = dict(word.partition("=")[::2] for word in words)
@@ -243,10 +251,10 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue claim": (_claim, _plain),
     "queue claim_labelled": (_claim_labelled, _plain),
     "queue claim_many": (_claim_many, _plain),
-    "queue claim_runs": (_claim_runs, _plain),
+    "queue claim_runs": (_claim_runs, _runs),
     "queue claim_stamped": (
         lambda name, wait: queue.ClaimStamped(pack_name(name), wait=_FLAGS[wait]),
-        _plain,
+        _runs,
     ),
     "queue ack_many": (lambda name, *fences: queue.AckMany(pack_name(name), [*map(int, fences)]), _plain),
     "queue items_stamped": (

@@ -13,6 +13,7 @@ from raftcoord.objects.queue.operations import (
     Configure,
     Get,
     Items,
+    ItemsStamped,
     Move,
     Nack,
     Put,
@@ -22,6 +23,7 @@ from raftcoord.objects.queue.operations import (
     Snooze,
 )
 from raftcoord.objects.queue.options import Options
+from raftcoord.objects.queue.stamps import id_in, unstamped
 from raftcoord.objects.schedule import fired, state
 from raftcoord.objects.schedule.operations import (
     ALL,
@@ -42,6 +44,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.values import pack_value, unpack_value
+from raftcoord.protocol.versions import JOB_IDS_SINCE
 from tests.support.machine_harness import Client, Harness, by_leader
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
@@ -293,6 +296,20 @@ def test_schedule_enqueues_one_item_ahead_of_blocked_producers(cluster: Cluster,
     assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.FULL
     values = [client.send(Get(JOBS, 1))[1][0] for _ in range(3)]
     assert values == [b"\x01", item_of(definition(), BEGIN), b"\x02"]
+
+
+@pytest.mark.parametrize("is_ahead_of_producer", [False, True])
+def test_scheduled_item_gets_a_job_id(is_ahead_of_producer: bool) -> None:
+    cluster = Cluster(JOB_IDS_SINCE)
+    client = cluster.open()
+    client.send(Put(JOBS, [b"\x01"], Options(maxsize=1 if is_ahead_of_producer else 0)))
+    cluster.open().send(Put(JOBS, [b"\x02"]))
+    client.send(Keep(NAME, definition()))
+    assert cluster.take(BEGIN, seen_ms=0) == Code.OK
+    cluster.restore()
+    values = [item[0] for item in cluster.ask(ItemsStamped(JOBS, 9))[1]["items"]]
+    assert unstamped(values[-1]) == item_of(definition(), BEGIN)
+    assert len(set(map(id_in, values)) - {None}) == len(values)
 
 
 @since_version_4
