@@ -4,10 +4,11 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from raftcoord.client.fencing import context, fence, locks, writes
+from raftcoord.client.fencing import context, fence, locks, tokens, writes
 from raftcoord.client.fencing.claims import ClaimFence
 from raftcoord.client.fencing.locks import LockFence
 from raftcoord.client.lease_handle import LeaseHandle
+from raftcoord.machine.context import Context
 from raftcoord.objects.queue.handles import claim_handle, work
 from tests.simulation.broken.registry import patched, variant
 
@@ -175,4 +176,28 @@ def retrying_leftover_stays_fenced() -> Iterator[None]:
 def retrying_leftover_freed_early() -> Iterator[None]:
     """A leftover that swallows its errors is freed after half a minute."""
     with patched(fence, SHARED_AFTER_S=30):
+        yield
+
+
+# The tokens of a fenced write, from cluster version 11.
+
+
+@variant
+def fenced_write_has_no_tokens() -> Iterator[None]:
+    """The client sends a job's write without the token of its claim."""
+    with patched(tokens, ranges_of=lambda fences: ()):
+        yield
+
+
+@variant
+def fenced_write_tokens_unchecked() -> Iterator[None]:
+    """The replicas apply a fenced write without checking its tokens."""
+    with patched(Context, check_guards=lambda self, session, guards: None):
+        yield
+
+
+@variant
+def fenced_waiter_tokens_unchecked() -> Iterator[None]:
+    """The replicas check the tokens of a call when it starts to wait, but not when they serve it."""
+    with patched(Context, check_waiter=lambda self, waiter: None):
         yield

@@ -243,3 +243,10 @@ def object_limit_off_by_one() -> Iterator[None]:
     has_room_for = ObjectKind.has_room_for
     with patched(ObjectKind, has_room_for=lambda self, count: has_room_for(self, count + 1)):
         yield
+
+
+@variant
+def session_origin_not_recorded() -> Iterator[None]:
+    """A session does not record its client's host and process."""
+    with patched(Machine, _record_origin=lambda self, session, origin: None):
+        yield
