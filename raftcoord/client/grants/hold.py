@@ -32,6 +32,11 @@ class Hold(Struct, frozen=True, eq=False):
     def keys(self) -> Sequence[bytes]:
         return (self.key,) if self.key else self.detail
 
+    @property
+    def holds(self) -> Sequence[Hold]:
+        """The holds that this record stands for in the core. A run of claims has several."""
+        return (self,)
+
     def is_alive(self) -> bool:
         return self.core.is_alive(self.session)
 

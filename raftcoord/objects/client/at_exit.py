@@ -48,8 +48,10 @@ async def release_all_except(client: AsyncClientBase, is_running: Callable[[Owne
 
     core.dispatcher.fail_waits(ClientClosed(_REASON))  # they could be granted what is released
     ended = [hold for hold in holds if hold.owner not in running]
-    unconfirmed = {hold: core.final_release(hold) for hold in ended}
-    session, releases = core.session, _give_up(client, core, ended)
+    session, arranged = core.session, core.final_releases()
+    unconfirmed = {hold: arranged.get(hold) for hold in ended}
+    releases = [arranged.get(hold) or _release_of(client, hold) for hold in ended]
+    _give_up(core, ended, running)
 
     async def release(hold: Hold, operation: Operation[Any]) -> None:
         await core.request(operation, None, session)
@@ -65,16 +67,16 @@ async def release_all_except(client: AsyncClientBase, is_running: Callable[[Owne
     log_unconfirmed(unconfirmed.values())
 
 
-def _give_up(client: AsyncClientBase, core: Core, holds: list[Hold]) -> list[Operation[Any]]:
-    """Mark the holds as lost (invariant 2), and return their releases."""
-    releases = [core.final_release(hold) or _release_of(client, hold) for hold in holds]
+def _give_up(core: Core, holds: list[Hold], running: Container[Owner]) -> None:
+    """Mark the holds as lost (invariant 2), and drop the core's records of them."""
     ended = ClientSession(b"", 0)
     ended.lost, ended.loss_reason = True, _REASON
     for hold in holds:
         force_setattr(hold, "session", ended)
-        core.forget(hold)
+    for grant in core.grants():
+        if grant.owner not in running:
+            core.forget(grant)
     regroup(core)
-    return releases
 
 
 def _release_of(client: AsyncClientBase, hold: Hold) -> Operation[None]:

@@ -9,14 +9,17 @@ from raftcoord.client.fencing.context import in_force
 from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.values.typed_values import T
+from raftcoord.objects.queue.handles.acks import LINGER_S
 from raftcoord.objects.queue.handles.batch import ClaimBatch
 from raftcoord.objects.queue.handles.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
     amend_options,
+    batch_origin,
     check_options_conflict,
     claim_many,
     describe_queues,
+    new_claim,
 )
 from raftcoord.objects.queue.handles.handle import Queue
 from raftcoord.objects.queue.handles.work import WorkTasks
@@ -90,13 +93,13 @@ class QueueGroup(Handle, Generic[T]):
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
         """Like `Queue.claim`, across all the queues. Raises `QueueClosed` if any of them is deleted."""
-        return Claim(self._client, self._sources, timeout, on_lost)
+        return new_claim(self, timeout, on_lost)
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> ClaimBatch[Claim[T]]:
         """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
-        return await claim_many(self, self._sources, count, timeout, on_lost)
+        return await claim_many(self, batch_origin(self, timeout, on_lost), count)
 
     async def claims(
         self,
@@ -108,7 +111,7 @@ class QueueGroup(Handle, Generic[T]):
     ) -> AsyncGenerator[Claim[T], None]:
         """Like `Queue.claims`, across all the queues. The loop ends when any of them is deleted."""
         async with contextlib.aclosing(ClaimLoop[T](self, timeout, on_lost, ack_with_next, prefetch)) as loop:
-            while (claim := await loop.next()) is not None:
+            while (claim := loop.take(LINGER_S) or await loop.next()) is not None:
                 yield claim._received() if in_force else claim
 
     async def work(
