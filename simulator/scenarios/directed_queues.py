@@ -41,7 +41,7 @@ _OUTCOME_EXTRAS = {  # a seed enables about half
     "clear_group": 3,
     "requeue_group": 4,
     "list_group": 1,
-    "change_by_job_id": 3,
+    "skip_by_job_id": 3,
     "put_once": 3,
     "put_for_once": 3,
     "work": 4,
