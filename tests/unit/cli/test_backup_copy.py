@@ -24,6 +24,7 @@ from raftcoord.objects.queue.operations import (
     Get,
     GroupStep,
     Items,
+    ItemsStamped,
     Move,
     Nack,
     Pause,
@@ -35,11 +36,13 @@ from raftcoord.objects.queue.operations import (
     Summarize,
 )
 from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map
+from raftcoord.objects.queue.stamps import id_in, unstamped
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set, Ttl
+from raftcoord.protocol.cluster import SetEpoch
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, pack_value, unpack_value
 from tests.support.backup_helpers import TAKEN_AT_MS, write_backup
-from tests.support.machine_harness import snapshot
+from tests.support.machine_harness import by_leader, snapshot
 from tests.support.machine_replica import harness_at
 
 JOBS = pack_name("a/jobs")
@@ -285,8 +288,26 @@ def test_export_adds_stored_bytes_if_json_is_inexact(cluster, blob):
     cluster.back_up(ConfigureTimed(JOBS, TimedOptions(maxsize=9)), Put(JOBS, [b"\x01", blob]))
     queue, exact, inexact = EXPORTERS["queues"](cluster.contents, JOBS)
     assert queue == {"kind": "queue", "name": "a/jobs", "options": {"maxsize": 9}}
-    assert exact == {"kind": "item", "name": "a/jobs", "value": 1}
+    assert exact == {"kind": "item", "name": "a/jobs", "value": 1, "job_id": exact["job_id"]}
     assert base64.b64decode(inexact["value_msgpack"]) == blob
+
+
+def test_export_shows_job_ids_and_copy_gives_new_ones(cluster):
+    def stored():
+        return [item[0] for item in cluster.harness.ask(ItemsStamped(JOBS, 9))[1]["items"]]
+
+    cluster.harness.apply(by_leader(SetEpoch(10**12, after_outage=False)))
+    cluster.send(Put(JOBS, NUMBERS[:3]))
+    cluster.send(Put(JOBS, NUMBERS[3:4], delay_ms=10**6))
+    job_ids = list(map(id_in, stored()))
+    cluster.back_up(Claim(JOBS), Get(JOBS, 1))
+    _, *items = EXPORTERS["queues"](cluster.contents, JOBS)
+    assert [(item["value"], item["job_id"], item["enqueued_at_ms"]) for item in items] == [
+        (number, job_id, 10**12 + 5000) for number, job_id in enumerate(job_ids)
+    ]
+    cluster.copy()
+    assert list(map(unstamped, stored())) == NUMBERS[:4]
+    assert len({*job_ids, *map(id_in, stored())} - {None}) == 8
 
 
 def test_copy_keeps_the_order_of_groups_and_their_dead_letters_free(tmp_path, monkeypatch):
