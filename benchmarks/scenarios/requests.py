@@ -27,6 +27,7 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import HELD_TOKENS_MAX, Guards, TokenRange
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, encode_frame
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, Stores, name_of
 from raftcoord.protocol.permissions import PATTERNS_MAX, Permissions
@@ -88,6 +89,10 @@ def _choices(kind: inspect.Type, value: bytes, names: Iterator[bytes], room: int
         case inspect.UnionType(types=types):
             for one in sorted(types, key=lambda one: isinstance(one, inspect.NoneType | inspect.IntType)):
                 yield from _choices(one, value, names, room)
+        case inspect.AnyType():  # the write inside a `Fenced`
+            yield variable.Set(next(names), value)
+        case inspect.StructType(cls=made) if made is Guards:
+            yield Guards((TokenRange(_A_NUMBER, 1),) * HELD_TOKENS_MAX)
         case inspect.StructType(cls=made, fields=fields):
             yield from _made(made, fields, value, lambda: names, room)
         case inspect.LiteralType(values=values):

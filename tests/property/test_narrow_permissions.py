@@ -83,8 +83,8 @@ def chosen(choose: Choose, known: list[int]) -> Operation[Any]:
             return number
         if isinstance(value, bytes):
             return names.get(value, value)
-        if isinstance(value, list):
-            return [renamed(part) for part in value]
+        if isinstance(value, list | tuple):
+            return type(value)(map(renamed, value))
         if isinstance(value, msgspec.Struct):
             return type(value)(**{name: renamed(getattr(value, name)) for name in value.__struct_fields__})
         return value

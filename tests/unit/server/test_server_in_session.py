@@ -12,6 +12,7 @@ from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import Fenced, Guards, ranges_of
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.permissions import ALL_PERMISSIONS, Permissions
 from raftcoord.protocol.sessions import SESSION_TTL_MS_MIN, CloseSession, ExpireSessions, InSession
@@ -48,6 +49,15 @@ async def relay(client: RawClient, session: int, request: Any, nonce: bytes = NO
     """Return the outer code and payload."""
     packed = request if isinstance(request, bytes) else encode(request)
     return (await client.ask([1, 0, InSession(session, nonce, packed)]))[1:]
+
+
+async def test_relayed_fenced_write_needs_the_grants_of_its_own_session(server: ReplicaServer) -> None:
+    owner = await RawClient.with_session(server, nonce=NONCE)
+    gateway = await RawClient.with_session(server)
+    for sequence, (holder, code) in enumerate([(owner, Code.OK), (gateway, Code.FENCED)], 5):
+        _, _, (token, _) = await holder.ask([2, 0, lock.Acquire([pack_value(sequence)])])
+        write = Fenced(ADD, Guards(ranges_of([token])))
+        assert (await relay(gateway, owner.session, [sequence, 0, write]))[1][0] == code
 
 
 async def test_relayed_write_is_deduplicated_with_the_sessions_own_requests(server: ReplicaServer) -> None:
