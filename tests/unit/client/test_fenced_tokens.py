@@ -87,12 +87,12 @@ async def test_put_that_waits_for_room_does_not_land_after_the_loss(tmp_path):
         await results.put("first")
 
         async def job():
-            tokens.append((await jobs.claim()).fence)
+            claims.append(await jobs.claim())
             return await outcome(results.put("late"))
 
-        tokens, task = [], asyncio.create_task(job())
+        claims, task = [], asyncio.create_task(job())
         await let_pass(1)
-        await jobs.take_back(tokens[0])
+        await jobs.take_back(claims[0].fence)
         assert (await results.get(), await task, await results.qsize()) == ("first", LockLost, 0)
 
 
@@ -133,12 +133,12 @@ async def test_write_in_a_batch_carries_exactly_the_open_claims_that_were_read(t
 @BOTH_VERSIONS
 @pytest.mark.parametrize("lost", [0, 35, 69])
 async def test_any_lost_claim_of_a_batch_refuses_the_write_until_the_next_read(tmp_path, version, lost):
-    async with client_at(tmp_path, version), await (jobs := await grouped(70)).claim_many(70) as claims:
-        assert [claim.value for claim in claims] == list(range(70))
+    async with client_at(tmp_path, version), await (jobs := await grouped(71)).claim_many(71) as claims:
+        assert [claim.value for claim in claims[:70]] == list(range(70))
         assert await add() == 1
         await jobs.take_back(claims[lost].fence)
         assert [await add(), await add()] == [LockLost, LockLost]
-        assert (claims[1].value, await add()) == (1, 2)
+        assert (claims[70].value, await add()) == (70, 2)
 
 
 @BOTH_VERSIONS
