@@ -26,6 +26,8 @@ import pytest
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue, RaftcoordError, RWLock, Semaphore, Variable
 from raftcoord.cli.app import cli
+from raftcoord.client.process import default_name
+from raftcoord.protocol.sessions import Origin
 from tests.integration.processes import Run
 
 pytestmark = pytest.mark.slow
@@ -52,7 +54,10 @@ MASKS = [
     (r'(?<=_s": )[\d.]+', "AGE"),
     (r"\braftcoord_(\w+?)_[\w-]{20,}", r"raftcoord_\1_ID"),
     (r"\b[0-9a-f]{8,}\b(?<!\b67108864)", "ID"),
-    (r'(term:? |entry |snapshot up to |"(?:session|session_id|revision|fence)": |end-session )\d+', r"\1ID"),
+    (
+        r'(term:? |entry |snapshot up to |"(?:session|session_id|revision|fence)": |end-session )\d+',
+        r"\1ID",
+    ),
     (r"(?<=\(session )\d+", "ID"),
     (r"(?<=PORT  )( *)\d+(?= +127)", r"\1ID"),  # the lag of a dead replica: a difference of two ids
     # A leader names a dead replica only if it had its report, that is, if there was no election since.
@@ -81,6 +86,7 @@ class Scene:
 
     def __init__(self, stack: ExitStack, directory: Path, run: Run, patch: pytest.MonkeyPatch) -> None:
         self.stack, self.directory, self.run, self.patch = stack, directory, run, patch
+        patch.setattr(default_name, "origin_for", lambda name: None if "@" in name else Origin("host1", 4711))
         self.cluster = stack.enter_context(LocalCluster(3, directory / "cluster", **SETTINGS))
         self.address = self.cluster.address
         self.clients = stack.enter_context(ExitStack())

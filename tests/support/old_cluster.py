@@ -5,7 +5,7 @@ import contextlib
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from raftcoord.protocol.versions import THIS_RELEASE, Release
-from tests.support.server_harness import serving
+from tests.support.server_harness import free_address, serving
 
 
 def release_at(version):
@@ -14,12 +14,16 @@ def release_at(version):
 
 
 @contextlib.contextmanager
-def cluster_at(version, directory):
-    """Serve one replica in a thread, and yield its address."""
+def cluster_at(version, directory, *, can_upgrade=False):
+    """Serve one replica in a thread, and yield its address. With `can_upgrade`, it runs this release."""
     address, stop = Future(), Future()
 
     async def serve():
-        async with serving(directory, release=release_at(version)) as server:
+        release, settings = release_at(version), {"peers": {"r1": free_address()}}
+        if can_upgrade:
+            async with serving(directory, release=release, **settings):
+                release = THIS_RELEASE
+        async with serving(directory, release=release, **settings) as server:
             address.set_result(server.config.listen)
             await asyncio.wrap_future(stop)
 
