@@ -14,12 +14,13 @@ from raftcoord.objects.queue.handles.batch import ClaimBatch
 from raftcoord.objects.queue.handles.claim_handle import (
     CLAIM_TIMEOUT_MESSAGES,
     Claim,
+    Origin,
     amend_options,
     batch_origin,
     check_options_conflict,
     claim_many,
     describe_queues,
-    new_claim,
+    loss_callback,
 )
 from raftcoord.objects.queue.handles.handle import Queue
 from raftcoord.objects.queue.handles.work import WorkTasks
@@ -93,7 +94,7 @@ class QueueGroup(Handle, Generic[T]):
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
         """Like `Queue.claim`, across all the queues. Raises `QueueClosed` if any of them is deleted."""
-        return new_claim(self, timeout, on_lost)
+        return Origin(self._client, self._sources, self._what, timeout, loss_callback(on_lost)).request()
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
