@@ -1,7 +1,7 @@
 """Simulated client hosts: real `raftcoord.aio` clients whose responses are checked against the oracle."""
 
 import asyncio
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any, Final
 
 from raftcoord import aio
@@ -13,6 +13,7 @@ from raftcoord.client.reads.follower_reads import READ_TIMEOUT_S, FollowerReads
 from raftcoord.client.session.call import UNANSWERED, Call, State
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.token_source import TokenSource
+from raftcoord.objects.queue.handles.validity import Run
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.runtime import Runtime
@@ -192,7 +193,7 @@ class ClientHost:
         must_rest, session = self.is_winding_down, core.session
         for _ in range(REST_POLLS_HEALED_MAX if must_rest else REST_POLLS_MAX):
             await asyncio.sleep(REST_POLL_S)
-            leftovers = [part for part in core.at_work() if part not in abandoned]
+            leftovers = [part for part in _with_holds(core.at_work()) if part not in abandoned]
             if not leftovers:
                 if core.session is session and core.is_alive(session):
                     if self.plan.has_token:
@@ -258,7 +259,7 @@ class ClientHost:
         """Yield holds from earlier sessions whose loss callback is still registered, and would fire twice."""
         core = self._core
         if core is not None:
-            for key in core._on_lost:
+            for key in _with_holds(core._on_lost):
                 hold = key._hold if isinstance(key, Guard) else key
                 if isinstance(hold, Hold) and hold.session is not core.session:
                     yield hold
@@ -330,6 +331,12 @@ class ClientHost:
             for call in core.session.state.open_calls():
                 if call.state in UNANSWERED:
                     yield (core.session.id, call.sequence), call
+
+
+def _with_holds(parts: Iterable[object]) -> Iterator[object]:
+    """Replace each run by the holds of its claims. A run without claims stays, because it has leaked."""
+    for part in parts:
+        yield from (part.holds or [part]) if isinstance(part, Run) else [part]
 
 
 def _cancel(process: Process, task: asyncio.Future[Any]) -> None:
