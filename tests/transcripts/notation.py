@@ -168,7 +168,9 @@ def _claim_runs(names: str, count: str, wait: str) -> queue.ClaimRuns:
 def _runs(runs: Any) -> Any:
     """Show only the cause of each failure."""
     return [
-        run | {"failures": [failure and failure[0] for failure in run["failures"]]} if "failures" in run else run
+        run | {"failures": [failure and failure[0] for failure in run["failures"]]}
+        if "failures" in run
+        else run
         for run in runs
     ]
 
