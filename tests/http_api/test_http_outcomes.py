@@ -100,11 +100,11 @@ def test_http_clear_group_finishes_a_long_queue_once(gateway, second_gateway, jo
 
 def test_http_items_of_one_group_span_pages(call, jobs):
     jobs.put_many(["x", "y"])
-    jobs.put_many([1, 2], group="anna")
+    jobs.put_many([1, 2, 3], group="anna")
     pages = [call("items", group="anna", count=2)]
     while pages[-1]["next_after"]:
         pages.append(call("items", group="anna", count=2, after=pages[-1]["next_after"]))
-    assert [[item["value"] for item in page["items"]] for page in pages][:2] == [[], [1, 2]]
+    assert [[item["value"] for item in page["items"]] for page in pages] == [[1, 2], [3]]
 
 
 def dead_letter(queue, value, group):

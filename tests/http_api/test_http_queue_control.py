@@ -40,6 +40,7 @@ def test_http_queue_status_and_claims_show_workers(call):
     unlimited, limited, _ = call("claimed")["items"]
     assert unlimited.pop("age_ms") >= 0
     content = {"value": 0, "deliveries": 1, "priority": 0, "headers": {}}
+    content |= {field: first[field] for field in ("job_id", "enqueued_at_ms")}
     assert unlimited == {"fencing_token": first["fencing_token"], "worker": "first", **content}
     assert 0 < limited["time_left_ms"] <= HOUR_MS
     assert pages(call, "claimed", count=2) == [[0, 1], [2]]
@@ -53,6 +54,8 @@ def test_http_items_have_the_ids_that_python_lists(call, client, name):
     call("put", value="urgent", priority=1, headers={"a": "b"}, deduplication_key="k")
     urgent, python, later = items = call("items")["items"]
     assert [item.pop("id") for item in items] == [item.id for item in Queue(name).items()]
+    assert [item.pop("job_id") for item in items] == [item.job_id for item in Queue(name).items()]
+    assert all(item.pop("enqueued_at_ms") for item in items)
     content = {"value": "urgent", "deliveries": 0, "priority": 1, "headers": {"a": "b"}}
     assert urgent == {**content, "deduplication_key": "k"}
     assert python.keys() - content.keys() == {"expires_in_ms"}

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from raftcoord import aio
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.server_harness import free_address, serving
 
@@ -21,8 +22,12 @@ def cluster_at(version, directory, *, can_upgrade=False):
     async def serve():
         release, settings = release_at(version), {"peers": {"r1": free_address()}}
         if can_upgrade:
-            async with serving(directory, release=release, **settings):
-                release = THIS_RELEASE
+            async with (
+                serving(directory, release=release, **settings) as first,
+                aio.Client(first.config.listen, set_as_default=False) as client,
+            ):
+                await client.connect()  # an unused cluster would be bootstrapped again
+            release = THIS_RELEASE
         async with serving(directory, release=release, **settings) as server:
             address.set_result(server.config.listen)
             await asyncio.wrap_future(stop)

@@ -73,7 +73,7 @@ async def test_listings_have_only_positions_before_the_upgrade(tmp_path, cli):
         listed = json.loads(await cli(server, "queue", "items", "jobs", "--json", "--ids"))
         assert not listed.keys() & {"job_id", "enqueued_at"}
         assert await cli(server, "queue", "items", "jobs", "--ids") == f"{listed['id']}  1\n"
-        assert "`raftcoord upgrade`" in await cli(server, "queue", "cancel", "jobs", "7", code=1)
+        assert "needs cluster version 11: run" in await cli(server, "queue", "cancel", "jobs", "7", code=1)
         async with aio.Client(server.config.listen, set_as_default=False) as sessionless:
             api = Api(Viewer(sessionless, Admin(server.config.listen)))
             assert (await api._items(api._key("jobs"), ""))["rows"][0]["notes"] == []

@@ -24,6 +24,7 @@ from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.storage.eligibility import _AWAITING_REJOIN
 from tests.support.autojump_loop import until
+from tests.support.origins import located
 from tests.support.server_harness import serving
 
 HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", "\ud800", "\u2028"]
@@ -351,7 +352,7 @@ async def test_web_ui_finds_contended_locks_and_dead_letters_beyond_row_limit(tm
             seen = await api.read_handlers["overview"]()
             assert (seen["is_whole"], seen["held"]["count"]) == (False, ROWS_MAX + 1)
             first = seen["held"]["rows"][0]
-            assert (first["name"], [one["name"] for one in first["waiters"]]) == ("z", ["next"])
+            assert (first["name"], [one["name"] for one in first["waiters"]]) == ("z", [located("next")])
             assert (await api.read_handlers["queues"](""))["rows"][0]["dead_letters"]["length"] == 3
             waiting.cancel()
 
@@ -370,7 +371,7 @@ async def test_web_ui_lists_ephemeral_variables_as_held_by_client(tmp_path: Path
         api = Api(Viewer(client, Admin(server.config.listen)))
         clients, seen = await api.read_handlers["clients"](), await api.read_handlers["overview"]()
     (worker,) = clients["rows"]
-    assert (worker["name"], worker["holds"][:2]) == ("worker", ["workers/1", "l"])
+    assert (worker["name"], worker["holds"][:2]) == (located("worker"), ["workers/1", "l"])
     assert (len(worker["holds"]), worker["holds_count"]) == (NAMES_MAX, NAMES_MAX + 2)
     assert (clients["is_whole"], seen["held"]["count"]) == (True, NAMES_MAX + 1)
 
@@ -384,7 +385,10 @@ async def test_web_ui_clients_table_includes_idle_sessions(tmp_path: Path) -> No
         await aio.Variable("v", client=idle).set(1)
         await aio.Lock("l", client=worker).acquire()
         clients = await Api(Viewer(idle, Admin(server.config.listen))).read_handlers["clients"]()
-    assert [(row["name"], row["holds"]) for row in clients["rows"]] == [("worker", ["l"]), ("idle", [])]
+    assert [(row["name"], row["holds"]) for row in clients["rows"]] == [
+        (located("worker"), ["l"]),
+        (located("idle"), []),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from raftcoord.runtime import Runtime
 from raftcoord.server.leader import session_expiry
 from tests.support.autojump_loop import LoopClock, let_pass
 from tests.support.blocked_clients import Stage, staged
+from tests.support.origins import located
 
 
 async def holder_of(stage: Stage, lock: str, name: str) -> aio.Client:
@@ -62,7 +63,7 @@ async def test_dashboards_name_the_busy_holder_instead_of_its_log(
             await let_pass(42)
             await renew(stage, solver)
         notice, api = (
-            f"solver (session {solver.session_id}) has been busy for 2 min",
+            f"{located('solver')} (session {solver.session_id}) has been busy for 2 min",
             Api(await stage.viewer()),
         )
         text, stalls = await top(), (await api.read_handlers["overview"]())["stalls"]

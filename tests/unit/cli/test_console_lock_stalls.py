@@ -19,6 +19,7 @@ from raftcoord.console.overview import fetch_overview
 from raftcoord.console.stalls import CYCLES_MAX, find_stalls
 from tests.support.autojump_loop import let_pass
 from tests.support.blocked_clients import Stage, staged
+from tests.support.origins import located
 
 SECRET = "a secret of replicas"
 
@@ -104,9 +105,8 @@ async def test_top_leads_from_a_deadlock_to_what_its_holder_would_lose(
         top = "--address", stage.server.config.listen, "top"
         text = await output_of(*top)
         [line] = [line for line in text.splitlines() if line.startswith(("Possible deadlock: ", "Stalled"))]
-        assert (
-            f'[2J waits for lock "orders\\u001b[2J", held by refunder (session {refunder.session_id})' in line
-        )
+        holder = f"{located('refunder')} (session {refunder.session_id})"
+        assert f'[2J waits for lock "orders\\u001b[2J", held by {holder}' in line
         assert "; refunder waits for lock accounts, held by [bold]payer" in line
         assert text.count("lock (stalled)") == 2
         preview = await output_of(*shlex.split(text.partition("it holds: raftcoord ")[2].splitlines()[0]))

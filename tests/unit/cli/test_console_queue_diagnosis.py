@@ -101,7 +101,7 @@ async def test_outage_behind_a_backlog_shows_its_error_and_no_command_that_disca
         async with jobs.claim():
             await check("Stalled", "failing", "Every recent job has failed")
             await let_pass(61)
-            await check("Stalled", "unclear", "restart it: worker")
+            await check("Stalled", "unclear", "restart it: process ")
         await let_pass(2)
         async with jobs.claim():
             text, status = await seen_by_operator(stage, capsys)
