@@ -121,7 +121,10 @@ def test_cli_queue_items_lists_without_consuming(cli: Run, client: Client) -> No
     assert value == '"urgent"  priority 2  headers {"from": "web"}'
     assert failure.endswith(" ago on tester: two\\nlines\\u001b[31m\n")
     (line,) = cli("queue", "items", "shown", "--json", "--limit", "1").out.splitlines()
+    first = next(Queue("shown", client=client).items())
     assert json.loads(line) == {
+        "job_id": first.job_id,
+        "enqueued_at": first.enqueued_at and first.enqueued_at.isoformat(),
         "value": "bad",
         "priority": 0,
         "headers": {},

@@ -20,7 +20,7 @@ def test_items_lists_claims_and_ids_only_on_request(cli, client):
     jobs.put_many(["running", "waiting"])
     with jobs.claim() as claim:
         assert cli("queue", "items", "listed") == (0, '"waiting"\n', "")
-        assert cli("queue", "items", "listed", "--ids").out == f'{next(jobs.items()).id}  "waiting"\n'
+        assert cli("queue", "items", "listed", "--ids").out == f'{next(jobs.items()).job_id}  "waiting"\n'
         _, row = cli("queue", "items", "listed", "--claimed").out.splitlines()
         assert re.fullmatch(rf'{claim.fence} +tester +\d+ s +unlimited +1 +"running"', row)
         row = json.loads(cli("queue", "items", "listed", "--claimed", "--json").out)
