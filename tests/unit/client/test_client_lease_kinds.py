@@ -358,7 +358,7 @@ async def test_claim_is_acked_or_nacked_exactly_once(peer: Peer, client: aio.Cli
     async with queue.claim("5s") as claim:
         assert (claim.value, claim.deliveries, claim.fence) == ("item", 1, 101)
     assert peer.asked(queues.Claim) == [
-        queues.ClaimExplained(b"\xa1q", queues.Options(9, None, 3, b"\xa4dead"))
+        queues.ClaimStamped(b"\xa1q", queues.Options(9, None, 3, b"\xa4dead"))
     ]
     with pytest.raises(NotHolder):
         await claim.ack()

@@ -180,7 +180,7 @@ async def test_claim_loop_ends_when_queue_is_empty_or_closed(
 
     def claimed(request: Request) -> Any:
         code = next(codes)
-        return answer(request, code, [request.sequence, b"\x05", 1] if code is Code.OK else None)
+        return ok(request, [request.sequence, b"\x05", 1]) if code is Code.OK else answer(request, code)
 
     peer.answers = scripted({queues.Claim: claimed})
     async for claim in aio.Queue("q", client=client).claims():
