@@ -28,6 +28,7 @@ from raftcoord.objects.queue.operations import (
     Place,
     SkipJobStep,
 )
+from raftcoord.protocol.fenced import Guards
 from raftcoord.protocol.operation import Operation, kind_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
@@ -255,7 +256,9 @@ class Player:
             if isinstance(value, Operation):
                 nested = tuple((field, getattr(value, field)) for field in value.__struct_fields__)
                 fields[name] = self.resolved(Template(type(value), nested), session, sequence)
-            if isinstance(value, list) and kind_of(template.operation) == "store":
+            if isinstance(value, Guards) or (
+                isinstance(value, list) and kind_of(template.operation) == "store"
+            ):
                 own = [number for number, holder, _ in self._numbers if holder == session]
                 fields[name] = filled_in(value, own[-1] if own else 0)
             if isinstance(value, Place):

@@ -5,12 +5,13 @@ Invariants:
 """
 
 from collections.abc import Iterator
+from itertools import zip_longest
 from typing import Any
 
 from raftcoord.machine.context import Context
 from raftcoord.objects.queue.operations import ClaimedRun
 from raftcoord.objects.queue.replica import failures
-from raftcoord.objects.queue.replica.items import WITH_FAILURE, TrackedItem, key_of
+from raftcoord.objects.queue.replica.items import WITH_FAILURE, ExtendedItem, TrackedItem, key_of
 from raftcoord.objects.queue.replica.runs import Run
 from raftcoord.objects.queue.stamps import unstamped
 
@@ -21,27 +22,18 @@ def as_run(run: Run, index: int, context: Context) -> ClaimedRun:
     claimed: ClaimedRun = {"queue": index, "fence": run.fence, "values": items.copy()}
     if run.is_plain:
         return claimed
-    deliveries, count = [1] * len(items), len(items)
-    headers: list[Any] = [None] * count
-    keys, last_failures = headers.copy(), headers.copy()
-    for offset, item in enumerate(items):
-        if type(item) is bytes:
-            continue
-        claimed["values"][offset], earlier, keys[offset] = item[:3]
-        deliveries[offset] += earlier
-        if type(item) is not TrackedItem:
-            headers[offset] = item.headers
-        if isinstance(item, WITH_FAILURE):
-            keys[offset] = key_of(item)
-            (last_failures[offset],) = failures.reported(item, context) or (None,)
-    if deliveries.count(1) < count:
-        claimed["deliveries"] = deliveries
-    if headers.count(None) < count:
-        claimed["headers"] = headers
-    if keys.count(None) < count:
+    # Every record is a prefix of `ExtendedItem`, so a missing field is None, and a missing column is empty.
+    records = [(item, 0) if type(item) is bytes else item for item in items]
+    columns = dict(zip(ExtendedItem._fields, map(list, zip_longest(*records)), strict=False))
+    claimed["values"] = columns["value"]
+    if any(columns["deliveries"]):
+        claimed["deliveries"] = [earlier + 1 for earlier in columns["deliveries"]]
+    if any(columns.get("headers", ())):
+        claimed["headers"] = columns["headers"]
+    if any(keys := list(map(key_of, items)) if "extras" in columns else columns.get("key", [])):
         claimed["keys"] = keys
-    if last_failures.count(None) < count:
-        claimed["failures"] = last_failures
+    if any(columns.get("failure", ())):
+        claimed["failures"] = [next(iter(failures.reported(item, context)), None) for item in items]
     return claimed
 
 

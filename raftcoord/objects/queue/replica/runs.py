@@ -39,6 +39,7 @@ class Run(Struct, eq=False):
         items: their delivery counts do not include this delivery.
         places: each claim's `Claim.place`, or the first position if the items were consecutive. None before
             cluster version 3.
+        claim_bytes: the size of each claim and its fencing token, without the item.
         is_plain: whether the items are known to be bare values.
     """
 
@@ -50,6 +51,7 @@ class Run(Struct, eq=False):
     items: list[BareItem]
     places: list[tuple[int, int, int]] | int | None
     deadline_ms: int
+    claim_bytes: int
     is_plain: bool = False
 
     @classmethod
@@ -58,7 +60,8 @@ class Run(Struct, eq=False):
         content, number = claim.content, claim.number
         item = _new_tuple(type(content), (content[0], content[1] - 1, *content[2:]))
         places = None if claim.place is None else [claim.place]
-        return cls(claim.session, claim.sequence, fence, number, number, [item], places, claim.deadline_ms)
+        call, size_bytes = (claim.session, claim.sequence), claim_bytes(places, claim.deadline_ms)
+        return cls(*call, fence, number, number, [item], places, claim.deadline_ms, size_bytes)
 
     def claim(self, fence: int) -> Claim:
         """Return a copy of one of the claims."""
@@ -74,7 +77,9 @@ class Run(Struct, eq=False):
 
     def remove(self, fences: list[int]) -> list[BareItem]:
         """Remove these claims, and return their items (invariant 2)."""
-        items, start, count = self.items, fences[0] - self.fence, len(fences)
+        if len(items := self.items) == 1:  # the run ends with its only claim
+            return items
+        start, count = fences[0] - self.fence, len(fences)
         if count == 1 or fences == list(range(fences[0], fences[0] + count)):
             removed = items[start : start + count]
             items[start : start + count] = [b""] * count
@@ -88,9 +93,10 @@ class Run(Struct, eq=False):
     def added_bytes(self, items: Sequence[BareItem]) -> int:
         """Return how many more bytes the claims of these items count than the items did in the queue."""
         plain = len(items) if self.is_plain else countOf(map(type, items), bytes)
-        return len(items) * (claim_bytes(self.places, self.deadline_ms) - SLOT_BYTES) + plain * TRACKED_BYTES
+        return len(items) * (self.claim_bytes - SLOT_BYTES) + plain * TRACKED_BYTES
 
     def stored_bytes(self, items: Sequence[BareItem]) -> int:
         """Return the sum of `Claim.stored_bytes` for the claims of these items."""
-        queued_bytes = sum(map(len, items), SLOT_BYTES * len(items)) if self.is_plain else stored_bytes(items)
-        return queued_bytes + self.added_bytes(items)
+        if self.is_plain:
+            return sum(map(len, items), len(items) * (self.claim_bytes + TRACKED_BYTES))
+        return stored_bytes(items) + self.added_bytes(items)
