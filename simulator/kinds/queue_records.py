@@ -88,7 +88,7 @@ class Item:
     @property
     def given_key(self) -> bytes | None:
         """The key that it was put with, even if it is a dead letter."""
-        return self.dead_key[0] if self.dead_key else self.key
+        return self.key or (self.dead_key[0] if self.dead_key else None)
 
     @property
     def crashes(self) -> int:
