@@ -425,6 +425,7 @@ class _Claim(_Handle):
         self._lease, item = self._lease_of(response), response.body
         self.value, self.deliveries, self.headers = item["value"], item["deliveries"], item["headers"]
         self.fence, self.group = item["fencing_token"], item.get("group")
+        self.id, self.enqueued_at = item.get("job_id"), item.get("enqueued_at_ms")
         return self
 
     async def ack(self) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftcoord.client.session.dispatcher import Dispatcher
-from raftcoord.objects.queue.operations import Ack
+from raftcoord.objects.queue.operations import Ack, AckMany
 from raftcoord.protocol.errors import Code
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.threads import current_process
@@ -46,7 +46,7 @@ class CrashStreak:
         return self.count > STREAK_MAX and self.duration_s > min(STREAK_MAX * timeout_s, STREAK_S_MAX)
 
 
-def watch_jobs(on_finished_job: Callable[[Process, list[Ack]], None]) -> None:
+def watch_jobs(on_finished_job: Callable[[Process, list[Ack | AckMany]], None]) -> None:
     """Patch `Dispatcher` permanently, to report each process that acknowledges or gets a queue item.
 
     `calls.py` does not see the acknowledgements that a client sends in the background.
@@ -59,7 +59,9 @@ def watch_jobs(on_finished_job: Callable[[Process, list[Ack]], None]) -> None:
         call, process = dispatcher.session.state.find(sequence), current_process()
         if call is not None and process is not None:
             applied = getattr(call.operation, "changes", [call.operation]) if code == Code.OK else []
-            acks = [change for change in applied if isinstance(change, Ack)]
+            acks: list[Ack | AckMany] = [change for change in applied if isinstance(change, Ack)]
+            if applied and isinstance(call.operation, AckMany) and len(payload) < len(call.operation.fences):
+                acks.append(call.operation)
             if acks or dispatcher in borrowers:
                 borrowers.discard(dispatcher)
                 on_finished_job(process, acks)
