@@ -32,7 +32,7 @@ class Origin(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
     """Where a session's client says that it runs. Only for display, and encoded as a map."""
 
     host: Annotated[str, Meta(pattern=rf"\A[!-~]{{1,{HOST_CHARS_MAX}}}\Z")]  # printable ASCII, without spaces
-    pid: Annotated[int, Meta(ge=0, lt=2**32)]
+    pid: Annotated[int, Meta(ge=0, le=2**32 - 1)]
 
 
 class ExpireSessions(LeaderOperation[None], tag=1):
