@@ -332,12 +332,13 @@ FIRST_CALLS = [lambda jobs: jobs.claim(1), lambda jobs: jobs.claim_many(2, 1), l
 @pytest.mark.parametrize("call", FIRST_CALLS)
 @pytest.mark.parametrize("version", [10, 11])
 async def test_only_the_first_call_of_a_client_tries_a_newer_operation(call, version):
-    async with filled(4, version) as (peer, _), new_client(peer) as client:
-        count = len(peer.asked())
+    async with filled(4, version) as (peer, _):
+        client, count = new_client(peer), len(peer.asked())  # not connected yet
         for _ in range(2):
             await call(aio.Queue("jobs", client=client))
         is_newer = [operation.since == 11 for operation in peer.asked()[count:]]
         assert is_newer == ([True, True] if version == 11 else [True, False, False])
+        await client.close()
 
 
 @pytest.mark.parametrize("call", FIRST_CALLS)
