@@ -128,10 +128,7 @@ class Replica:
         self.awaits_restart = False
         if self.launch.before_start is not None:
             self.launch.before_start()
-        bootstrap = (
-            {"bootstrap": "auto"} if self.launch.code == ROOT else {}
-        )  # earlier releases default to it
-        self._config.write_text(toml_text(bootstrap | self.settings), encoding="utf-8")
+        self._config.write_text(toml_text({"bootstrap": "auto"} | self.settings), encoding="utf-8")
         options = [option.format(faults=self.disk_faults) for option in self.launch.options]
         module = "jepsen_tests.hosts.launcher" if options else "raftcoord.server"
         command = self.launch.command or [

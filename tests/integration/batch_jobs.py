@@ -91,7 +91,7 @@ def serve():
 
 def hold():
     """Claim a batch, and hold it until the upgrade is finalized. Then fail one job and finish the others."""
-    queue, jobs = Queue(f"held-{__version__}"), [f"held by {__version__}/{n}" for n in range(BATCH)]
+    queue, jobs = Queue(f"held-{__version__}"), [f"{n} held by {__version__}." for n in range(BATCH)]
     queue.put_many(jobs)
     record("put", jobs=jobs)
     with queue.claim_many(BATCH) as batch:
