@@ -46,6 +46,12 @@ def is_in_git_history(release: str) -> bool:
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
+def bootstrap_settings(release: str) -> dict[str, str]:
+    """Return the settings with which a published release creates its cluster without `raftcoord init`."""
+    releases = list(PUBLISHED)
+    return {"bootstrap": "auto"} if releases.index(release) >= releases.index("0.17.0") else {}
+
+
 def unpack(release: str, directory: Path, path: str = "raftcoord") -> Path:
     """Extract `path` of a published release under `directory` if needed, and return its import path."""
     code = directory / f"raftcoord-{release}"

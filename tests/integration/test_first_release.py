@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import pytest
 
-from jepsen_tests.releases import PREVIOUS, PUBLISHED, is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, bootstrap_settings, is_in_git_history, unpack
 from raftcoord import (
     Admin,
     AuthenticationFailed,
@@ -39,7 +39,6 @@ ROOT: Final = Path(__file__).parents[2]
 SECRET: Final = "a secret that nobody guesses"
 SHORT_SECRET: Final = "short"
 FINALIZED: Final = f"The cluster is now at version {THIS_RELEASE.max_version}."
-_FIRST_MANUAL: Final = list(PUBLISHED).index("0.17.0")  # the first release that awaits `raftcoord init`
 
 WORK: Final = """
 import sys, time
@@ -136,8 +135,8 @@ class Deployment:
     def start_all(self, *lines: str, release: str = __version__) -> None:
         """Stop all replicas, and start them on a release. The cluster's first release also stores data."""
         self.stop_all()
-        is_manual = release == self.created_by and release in list(PUBLISHED)[_FIRST_MANUAL:]
-        bootstrap = ['bootstrap = "auto"'] if is_manual else []
+        settings = bootstrap_settings(release) if release == self.created_by else {}
+        bootstrap = [f'{key} = "{value}"' for key, value in settings.items()]
         for name in self._listen:
             self.start(name, *lines, *bootstrap, release=release)
         if release != self.created_by:

@@ -11,10 +11,12 @@ import pytest
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
-from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained
+from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
 from raftcoord.objects.variable.operations import Reserve, Swap
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import Fenced
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames, SessionOrigins
 from simulator.checks.oracle import Oracle
@@ -29,7 +31,9 @@ pytestmark = pytest.mark.slow
 
 NOT_HERE = {
     # Only stored logs and older clients have these.
-    *(Claim, ClaimLabelled, ClaimMany, Items, ItemsExplained, Reserve),
+    *(queue.Claim, queue.ClaimLabelled, queue.ClaimMany, queue.Items, queue.ItemsExplained, Reserve),
+    # Sent only before cluster version 11.
+    *(queue.ClaimExplained, queue.ClaimManyExplained, queue.ClaimManyMapped, queue.Claims, queue.ItemsPlaced),
     *(Take, GiveBack, Until),  # sent only before cluster version 10
     Swap,  # sent in `dask_programs`, by a shared client that this test does not watch
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
@@ -67,7 +71,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
     check_answer = Oracle.check_response
 
     def watched(oracle: Oracle, key: Any, operation: Operation[Any], *rest: Any) -> None:
-        sent.add(type(operation))
+        sent.update([type(operation), *[Fenced] * (rest[0] == Code.FENCED)])  # only the wire has the wrapper
         check_answer(oracle, key, operation, *rest)
 
     monkeypatch.setattr(Oracle, "check_response", watched)
@@ -75,6 +79,8 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
     parking = Step(kind="put_grouped", name="jobs", count=2), Step(kind="queue_status", name="jobs")
     calls = "put_grouped claim_snooze skip put_grouped claim_reject requeue_group clear_group"
     outcomes = tuple(Step(kind=kind, name="work2", timeout_ms=200, count=3) for kind in calls.split())
+    calls = "put_much_work put_much_work prefetch put_grouped skip_by_job_id fenced_wait"
+    jobs = tuple(Step(kind=kind, name="jobs", timeout_ms=200, count=3) for kind in calls.split())
     for scenario in (
         one,
         PROFILES["recipes"](2),
@@ -85,6 +91,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["unused_objects"](1),
         msgspec.structs.replace(one, clients=(ClientPlan(threads=(parking,)),)),
         msgspec.structs.replace(one, clients=(ClientPlan(threads=(outcomes * 4,)),)),
+        msgspec.structs.replace(one, clients=(ClientPlan(threads=(jobs,)),)),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen_tests.releases import EARLIER, unpack
+from jepsen_tests.releases import EARLIER, bootstrap_settings, unpack
 from raftcoord import Client, Variable
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.local.toml_text import toml_text
@@ -66,6 +66,7 @@ class Deployment:
 
     def __init__(self, release: str, sites: Mapping[str, Site]) -> None:
         self._code, self._sites = unpack(release, _scratch()), sites
+        self._settings = {**_SETTINGS, **bootstrap_settings(release)}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._output = _scratch() / f"{release}.log"
 
@@ -82,7 +83,7 @@ class Deployment:
         config = self._sites[name].config
         path = Path(f"{config.data_dir}.toml")
         own = {"name": name, "data_dir": config.data_dir, "listen": config.listen}
-        path.write_text(toml_text({**own, **_SETTINGS, "peers": config.peers}))
+        path.write_text(toml_text({**own, **self._settings, "peers": config.peers}))
         recorder = [str(Path(__file__).with_name("record_steps.py")), config.data_dir, str(copies)]
         with self._output.open("ab") as output:
             self._processes[name] = subprocess.Popen(
