@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import pytest
 
-from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, bootstrap_settings, is_in_git_history, unpack
 from raftcoord import (
     Admin,
     AuthenticationFailed,
@@ -135,8 +135,10 @@ class Deployment:
     def start_all(self, *lines: str, release: str = __version__) -> None:
         """Stop all replicas, and start them on a release. The cluster's first release also stores data."""
         self.stop_all()
+        settings = bootstrap_settings(release) if release == self.created_by else {}
+        bootstrap = [f'{key} = "{value}"' for key, value in settings.items()]
         for name in self._listen:
-            self.start(name, *lines, release=release)
+            self.start(name, *lines, *bootstrap, release=release)
         if release != self.created_by:
             assert eventually(self.is_healthy, 30)
             return
