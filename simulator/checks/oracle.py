@@ -271,7 +271,7 @@ class Oracle:
             self._new_number(session, f"session {session}")
             self._nonces[nonce] = session
             origin = operation.options.origin if isinstance(operation, OpenSessionMapped) else None
-            self.model.sessions[session] = Session(operation.client_name, origin and asdict(origin))
+            self.model.sessions[session] = Session(operation.client_name, asdict(origin) if origin else None)
             self.tokens.owners[session] = owner
 
     def _forget_nonces(self) -> None:

@@ -118,7 +118,7 @@ def test_cli_queue_items_lists_without_consuming(cli: Run, client: Client) -> No
     assert "failed" not in cli("queue", "items", "shown", "--dead-letters").out
     letters = cli("queue", "items", "shown", "--dead-letters", "--details")
     value, _, failure = letters.out.partition("  failed ")
-    assert value == '"urgent"  priority 2  headers {"from": "web"}'
+    assert value == '"urgent"  priority 2  key k  headers {"from": "web"}'
     assert failure.endswith(" ago on tester: two\\nlines\\u001b[31m\n")
     (line,) = cli("queue", "items", "shown", "--json", "--limit", "1").out.splitlines()
     first = next(Queue("shown", client=client).items())

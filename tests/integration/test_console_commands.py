@@ -11,6 +11,7 @@ import pytest
 from raftcoord import Client, Lock, Queue
 from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.processes import Run
+from tests.support.origins import located
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -33,7 +34,7 @@ def test_cli_top_shows_lock_holders_and_waiters(cli: Run, cluster: LocalCluster,
     assert verdict.startswith("HEALTHY: ")
     assert "replicas: 1 of 1" in head
     assert re.sub(r"\d+ s", "… s", " ".join(first.split())) == (
-        '"a\\u001b[2J" lock tester … s 1 for … s next [red]'
+        f'"a\\u001b[2J" lock {located("tester")} … s 1 for … s {located("next [red]")}'
     )
     assert second.split() == ["jobs", "queue", "2"]
     seen = json.loads(asked.out)

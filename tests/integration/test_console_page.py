@@ -16,6 +16,7 @@ from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.browser import CHROMIUM, Browser
 from tests.integration.console_page import click, element_with_text, page_of, show_view, text_of
 from tests.integration.processes import Run
+from tests.support.origins import located
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
@@ -297,7 +298,7 @@ def test_web_ui_truncates_the_middle_of_a_long_name_and_shows_it_on_hover(
         Browser(tmp_path / "profile") as browser,
     ):
         browser.open(f"{url}#/locks")
-        browser.until(f"{cell}?.title === {json.dumps(name)}")
+        browser.until(f"{cell}?.title === {json.dumps(located(name))}")
         start = f"{cell}.querySelector('.start')"
         assert browser.run(f"{start}.scrollWidth > {start}.clientWidth")
         assert browser.run(f"{cell}.scrollWidth <= {cell}.clientWidth")  # so the end is visible
@@ -585,7 +586,7 @@ def test_web_ui_says_that_a_process_which_holds_the_gil_is_busy(tmp_path: Path) 
             threading.Thread(target=acquire_until_closed, args=(Lock("model", client=client),)).start()
             browser.open(f"{url}#/locks")
             browser.until(
-                rf"/solver .session \d+. has been busy for \d+ s/.test({text_of('#locks .stalls')})"
+                rf"/solver@.+:\d+ .session \d+. has been busy for \d+ s/.test({text_of('#locks .stalls')})"
             )
             assert browser.run(text_of("#verdict")) == "Cluster healthy"
         finally:
