@@ -7,6 +7,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from typing import Any, Final, Protocol, TypeAlias
 
+from msgspec.structs import replace
+
+from raftcoord.client.fencing import context as fencing
 from raftcoord.client.timeouts import CANCEL_GRACE_S
 from raftcoord.protocol.errors import (
     AccessDenied,
@@ -112,6 +115,8 @@ class Caller:
             await asyncio.sleep(step.think_ms / 1000)
             value = f"{host.name}.{self.thread}.{position}".ljust(step.size, "-")
             await self._work[step.kind](self, step, value)
+            # A step ends its claims in other tasks, so those that it has read would refuse the next writes.
+            fencing.current.set(replace(fencing.current.get(), received=(), tally=None))
 
     async def call(self, step: Step, kind: str, argument: Any, work: Awaitable[Any]) -> Record:
         """Make a call in its own task, which the step may cancel, and return the completed record."""

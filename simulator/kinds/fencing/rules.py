@@ -216,30 +216,34 @@ async def _skip_job(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _wait_under_claim(caller: Caller, step: Step, value: str) -> None:
-    """Let a job's put, get, claim or take wait, revoke the job's claim, and then let the call be served."""
+    """Let a fenced put, get, claim or take wait, revoke its grant, and then let the call be served."""
     client, program = caller.objects.client, caller.objects.program
     jobs, other = aio.Queue[str](value, client=client), aio.Queue[str](f"{value} other", 1, client=client)
     limit = aio.RateLimit(value, 1, per=_WAIT_S / 2, client=client)
     prepare, wait, unblock = (
         (lambda: other.put(value, 0), lambda: other.put(value, _WAIT_S), lambda: other.get(_WAIT_S)),
         (other.qsize, lambda: other.get(_WAIT_S), lambda: other.put(value, 0)),
-        (other.qsize, lambda: other.claim_many(2, _WAIT_S), lambda: other.put(value, 0)),
+        (lambda: other.put(value, 0, delay=_WAIT_S / 2), lambda: other.claim_many(2, _WAIT_S), other.qsize),
         (lambda: limit.acquire(timeout=0), lambda: limit.acquire(timeout=_WAIT_S), other.qsize),
     )[step.count - 1]
 
+    is_job = step.count != 3  # a claim fences no further claim, but a semaphore does
+
+    def revoke(api: Any, client: Any) -> Any:
+        return jobs.skip("only", drop=True) if is_job else api.Semaphore(1, value, client=client).delete()
+
     async def intervene() -> None:
         await asyncio.sleep(_WAIT_S / 4)
-        await attempt(program, lambda api, client: jobs.skip("only", drop=True))
+        await attempt(program, revoke)
         await attempt(program, lambda api, client: unblock())
 
     async def work() -> None:
         await prepare()
         await jobs.put(value, group="only")
-        intervention = asyncio.create_task(
-            intervene()
-        )  # it starts before the claim, so that is not its fence
+        intervention = asyncio.create_task(intervene())  # it starts first, so it inherits no fence
+        semaphore = aio.Semaphore(1, value, client=client, fenced=True)
         try:
-            async with jobs.claim(step_timeout_s(step)):
+            async with jobs.claim(step_timeout_s(step)) if is_job else semaphore:
                 await wait()
         finally:
             await intervention
