@@ -23,8 +23,8 @@ def as_run(run: Run, index: int, context: Context) -> ClaimedRun:
     if run.is_plain:
         return claimed
     # Every record is a prefix of `ExtendedItem`, so a missing field is None, and a missing column is empty.
-    records = [(item, 0) if type(item) is bytes else item for item in items]
-    columns = dict(zip(ExtendedItem._fields, map(list, zip_longest(*records)), strict=False))
+    records: list[Any] = [(item, 0) if type(item) is bytes else item for item in items]
+    columns: dict[str, Any] = dict(zip(ExtendedItem._fields, map(list, zip_longest(*records)), strict=False))
     claimed["values"] = columns["value"]
     if any(columns["deliveries"]):
         claimed["deliveries"] = [earlier + 1 for earlier in columns["deliveries"]]
