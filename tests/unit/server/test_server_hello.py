@@ -9,6 +9,8 @@ from raftcoord.machine import Machine
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
+from raftcoord.protocol.requests import tag_of
+from raftcoord.protocol.sessions import SessionOrigins
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.replica import ReplicaServer
@@ -97,6 +99,17 @@ async def test_session_attach_with_wrong_nonce_is_rejected(server: ReplicaServer
     assert (await owner.ask([-1, "keep_alive"])) == [-1, Code.OK, None]
 
 
+async def test_hello_ignores_the_origin_fields_of_a_later_release(server: ReplicaServer) -> None:
+    origin = {"host": "web1", "pid": 4711}
+    client, answer = await greeted(server, origin=origin | {"container": "c1"})
+    assert answer[2] == Code.OK
+    assert await client.ask([1, 0, [tag_of(SessionOrigins), [answer[3]["session"]]]]) == [
+        1,
+        Code.OK,
+        [origin],
+    ]
+
+
 BAD_HELLOS: list[tuple[Any, Code]] = [
     (["raftcoord", PROTOCOL_VERSION - 1, "session", session_options()], Code.UNSUPPORTED_VERSION),
     (["raftcoord", str(PROTOCOL_VERSION), "session", session_options()], Code.UNSUPPORTED_VERSION),
@@ -112,6 +125,8 @@ BAD_HELLOS: list[tuple[Any, Code]] = [
     ([*HELLO, "session", {**session_options(), "ttl_ms": 1.5}], Code.MALFORMED),
     ([*HELLO, "session", {**session_options(), "name": "x" * 129}], Code.MALFORMED),
     ([*HELLO, "session", {**session_options(), "name": b"x"}], Code.MALFORMED),
+    ([*HELLO, "session", {**session_options(), "origin": ["web1", 1]}], Code.MALFORMED),
+    ([*HELLO, "session", {**session_options(), "origin": {"host": "web1"}}], Code.MALFORMED),
     (["raftcoord"], Code.MALFORMED),
     (["zookeeper", PROTOCOL_VERSION, "session", {}], Code.MALFORMED),
     ([], Code.MALFORMED),
