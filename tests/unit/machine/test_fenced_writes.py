@@ -4,12 +4,15 @@ import msgspec
 import pytest
 
 from raftcoord.machine import serving
+from raftcoord.objects.barrier.operations import Arrive
 from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.schedule.operations import Definition, Run
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fenced import HELD_TOKENS_MAX, Fenced, Guards, TokenRange, ranges_of
+from raftcoord.protocol.operation import without_waiting
 from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import (
     ReceivedRequest,
@@ -125,6 +128,49 @@ def test_refused_wait_for_a_permit_takes_no_permit(holder):
     holder.harness.let_pass(100)
     assert holder.completed() == [refusal]
     assert holder.other.send(take)[0] == Code.OK
+
+
+@pytest.mark.parametrize("restores", [False, True])
+def test_one_batch_checks_a_bounded_number_of_tokens_for_permits(holder, monkeypatch, restores):
+    monkeypatch.setattr(serving, "SERVED_PER_BATCH_MAX", 20)
+    holder.other.send(queue.Put(Y, [ONE] * 1000))
+    holder.tokens = [claim[1] for claim in holder.client.send(queue.ClaimMany([Y], 1000, []))[1]]
+    holder.other.send(Take(name=X, limit=100, per_ms=100, cost=100, wait_ms_max=1000))
+    take = Take(name=X, limit=100, per_ms=100, cost=1, wait_ms_max=1000)
+    assert [holder.write(take)[0] for _ in range(30)] == [Code.WAITING] * 30
+    checked, first_missing = [], Guards.first_missing
+    monkeypatch.setattr(Guards, "first_missing", lambda *given: checked.append(1) or first_missing(*given))
+    holder.harness.let_pass(50)
+    assert len(checked) == 3  # each costs as much as 10 items
+    while holder.harness.machine.waiter_count:
+        assert holder.harness.machine.next_deadline_ms() <= holder.harness.now_ms
+        if restores:
+            holder.restore()
+        holder.harness.let_pass(0)
+    completed = holder.harness.take_completed()
+    assert completed == sorted(completed)
+    assert [code for _, _, code, _ in completed] == [Code.OK] * len(checked) == [Code.OK] * 30
+
+
+@pytest.mark.parametrize("take", [queue.Get(X, 1), queue.Claim(X), queue.ClaimRuns([Y, X], 1, [])])
+def test_overfull_store_keeps_no_wait_with_many_ranges_but_still_drains(holder, take):
+    large = Fenced(take, Guards((TokenRange(holder.tokens[0], 1),) * 1000))
+    assert holder.client.send(large)[0] == Code.WAITING
+    holder.other.send(queue.Put(X, [ONE, ONE]))
+    holder.harness.apply(by_leader(SetFullness(QuotaState.OVERFULL)))
+    assert holder.client.send(large)[0] == Code.OK
+    assert holder.client.send(large)[0] == Code.STORE_FULL
+    assert holder.client.send(Fenced(without_waiting(take), large.guards))[0] == Code.EMPTY
+    assert holder.write(take)[0] == Code.WAITING
+    holder.restore()
+
+
+@pytest.mark.parametrize("wait", [Arrive(X, 2), Run(X, Definition(Y, "every 1000", 0, X, X))])
+def test_fenced_wait_that_is_not_checked_again_survives_a_snapshot(holder, wait):
+    assert holder.write(wait)[0] == Code.WAITING
+    holder.restore()
+    assert holder.client.send(Cancel(holder.client.sequence))[1][0] == Code.CANCELLED
+    holder.restore()
 
 
 @pytest.mark.parametrize("ends_session", [False, True])
