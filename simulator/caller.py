@@ -36,7 +36,7 @@ from simulator.scenarios.scenario import ClientPlan, Step
 DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # lower bound for the timeout of a call that sets none
 # These calls set a shorter timeout themselves.
 _SHORT_TIMEOUT_CALLS: Final = frozenset(
-    {"ttl", "join", "pass_on", "watch_folder", "reserve_enqueue", "reserve_transact"}
+    {"ttl", "join", "pass_on", "watch_folder", "reserve_enqueue", "reserve_transact", "fenced_wait"}
 )
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
