@@ -9,6 +9,7 @@ import pytest
 from raftcoord import LockLost, aio
 from raftcoord.client.fencing.context import in_force
 from raftcoord.objects.queue import operations as ops
+from tests.support.autojump_loop import run
 from tests.support.fake_replica import lose_session
 from tests.support.queue_helpers import filled, hold_back, waiting, work
 
@@ -141,3 +142,66 @@ async def test_eager_job_that_cancels_itself_fails_only_its_own_delivery():
     async with filled(3, retry_delay="1h") as (_, jobs):
         await jobs.work(handle, concurrency=3, timeout=0)
         assert await waiting(jobs) == [(0, 1)]
+
+
+async def test_task_factory_that_is_set_under_a_running_worker_is_used():
+    async def handle(claim):
+        asyncio.get_running_loop().set_task_factory(old_factory)
+
+    async with filled(3) as (_, jobs):
+        await jobs.work(handle, timeout=0)
+        assert await jobs.unfinished() == 0
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+async def test_eager_job_that_fails_after_ctrl_c_counts_no_delivery(concurrency):
+    async def handle(claim):
+        worker.cancel()  # as the signal handler of `asyncio.run` does
+        raise OSError("the signal has also ended a subprocess")
+
+    async with filled(2, deliveries_max=1) as (_, jobs):
+        worker = asyncio.create_task(jobs.work(handle, concurrency=concurrency))
+        await asyncio.wait([worker])
+        assert (worker.cancelled(), await waiting(jobs)) == (True, [(0, 0), (1, 0)])
+
+
+async def test_worker_that_an_eager_job_has_cancelled_claims_no_more():
+    async def handle(claim):
+        worker.cancel()
+
+    async with filled(2) as (peer, jobs):
+        sent, answers = [], peer.answers
+        peer.answers = lambda request: sent.append(type(request.operation)) or answers(request)
+        worker = asyncio.create_task(jobs.work(handle))
+        await asyncio.wait([worker])
+        assert (worker.cancelled(), sent) == (True, [ops.ClaimStamped, ops.Ack])
+
+
+async def test_worker_in_a_task_that_was_cancelled_earlier_counts_failed_deliveries():
+    async def handle(claim):
+        raise OSError
+
+    async def drain():
+        asyncio.current_task().cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(1)
+        await asyncio.wait_for(jobs.work(handle, timeout=0), 5)
+
+    async with filled(1, retry_delay="1h") as (_, jobs):
+        await asyncio.create_task(drain())
+        assert await waiting(jobs) == [(0, 1)]
+
+
+def test_keyboard_interrupt_in_an_eager_job_starts_no_other_job():
+    async def handle(claim):
+        started.append(claim.value)
+        raise KeyboardInterrupt
+
+    async def main():
+        async with filled(2) as (_, jobs):
+            await jobs.work(handle, concurrency=2)
+
+    started = []
+    with pytest.raises(KeyboardInterrupt):
+        run(main())
+    assert started == [0]
