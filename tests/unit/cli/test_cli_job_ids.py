@@ -77,3 +77,45 @@ async def test_listings_have_only_positions_before_the_upgrade(tmp_path, cli):
         async with aio.Client(server.config.listen, set_as_default=False) as sessionless:
             api = Api(Viewer(sessionless, Admin(server.config.listen)))
             assert (await api._items(api._key("jobs"), ""))["rows"][0]["notes"] == []
+
+
+@pytest.mark.parametrize("item_id", ["", "-1", "order-7", "9" * 30])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("cancel", "jobs", "--"),
+        ("reschedule", "jobs", "--delay", "0", "--"),
+        ("skip", "jobs", "--group", "anna", "--id"),
+    ],
+)
+async def test_malformed_id_is_a_usage_error_that_says_where_to_find_ids(tmp_path, cli, words, item_id):
+    async with client_at_version(tmp_path, JOB_IDS_SINCE) as (server, client):
+        await aio.Queue("jobs", client=client, dead_letter="failed").put(1, group="anna")
+        error = await cli(server, "queue", *words, item_id, code=2)
+        assert f"{item_id!r} is not a job id" in error
+        assert "`raftcoord queue items NAME --ids`" in error
+
+
+@pytest.mark.parametrize("words", [("cancel",), ("reschedule", "--delay", "0")])
+async def test_id_of_a_dead_letter_points_to_the_dead_letters(tmp_path, cli, words):
+    async with client_at_version(tmp_path, JOB_IDS_SINCE) as (server, client):
+        jobs = aio.Queue("jobs", client=client, dead_letter="failed")
+        await jobs.put(1)
+        claim = await jobs.claim()
+        await claim.reject()
+        error = await cli(server, "queue", *words, "jobs", claim.id, code=1)
+        listing = re.search(r"dead letters with `raftcoord [^`]*(queue items [^`]*)`", error)[1]
+        assert (await cli(server, *shlex.split(listing))).startswith(claim.id)
+
+        await aio.Queue("plain", client=client).put(1)
+        assert "dead" not in await cli(server, "queue", *words, "plain", claim.id, code=1)
+
+
+async def test_skip_with_the_id_of_another_groups_job_says_that_it_may_be_wrong(tmp_path, cli):
+    async with client_at_version(tmp_path, JOB_IDS_SINCE) as (server, client):
+        jobs = aio.Queue("jobs", client=client, dead_letter="failed")
+        await jobs.put(1, group="anna")
+        claim = await jobs.claim()
+        await claim.nack("1h")
+        error = await cli(server, "queue", "skip", "jobs", "--group", "ben", "--id", claim.id, code=1)
+        assert "or the id or group is wrong" in error
