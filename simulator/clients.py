@@ -336,7 +336,7 @@ class ClientHost:
 def _with_holds(parts: Iterable[object]) -> Iterator[object]:
     """Replace each run by the holds of its claims. A run without claims stays, because it has leaked."""
     for part in parts:
-        yield from (part.holds or [part]) if isinstance(part, Run) else [part]
+        yield from part.holds if isinstance(part, Run) and part.members else [part]
 
 
 def _cancel(process: Process, task: asyncio.Future[Any]) -> None:

@@ -119,7 +119,7 @@ def state_of(machine: Machine) -> list[Any]:
 
 def size_of_store(machine: Machine) -> int:
     """Compute the size of the store in bytes with a full scan."""
-    stored = [
+    stored: list[Any] = [
         *machine._context.sessions.values(),
         *(session.origin for session in machine._context.sessions.values() if session.origin),
         *machine.tokens.snapshot_objects(),
