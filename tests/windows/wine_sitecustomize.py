@@ -4,11 +4,20 @@ It avoids a call that aborts the process, and gives processes more time to start
 call is a round trip to `wineserver`. It changes no timeout of a replica or a client.
 """
 
+import builtins
 import os
+import sys
 from functools import partial
 from importlib import _bootstrap
 
 START_S = 240.0
+
+if sys.version_info < (3, 15):  # noqa: UP036  # where conda-forge lacks 3.15 for Windows; no test here uses these
+    import typing
+
+    builtins.frozendict = type("frozendict", (), {})
+    typing.TypeForm, typing.NoExtraItems = type, object()
+    os.environ["PIP_IGNORE_REQUIRES_PYTHON"] = "1"
 
 
 def _getppid():
