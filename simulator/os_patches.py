@@ -15,7 +15,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -249,6 +249,13 @@ def with_http() -> Iterator[None]:
         yield
 
 
+def with_fixed_origins() -> AbstractContextManager[object]:
+    """Hide the real host and pid, which would differ in a replay. About half of the clients report none."""
+    return mock.patch.object(
+        default_name, "origin_for", lambda name: Origin("host", 1) if name[-1:] < "8" else None
+    )
+
+
 @contextmanager
 def with_os_patches() -> Iterator[None]:
     """Patch the OS services for the duration of the block."""
@@ -281,11 +288,6 @@ def with_os_patches() -> Iterator[None]:
             (admin, "secrets", tokens),
             (handle, "uuid", names),
             (default_name, "generate", lambda: f"client-{names.uuid4().hex[:8]}"),
-            (
-                default_name,
-                "origin_for",
-                lambda name: Origin("host", 1) if name[-1:] < "8" else None,
-            ),  # about half
             (observer, "client_context", lambda: client_context() if current_program() is None else _Tls()),
             (
                 observer,
@@ -302,6 +304,7 @@ def with_os_patches() -> Iterator[None]:
         )
         for target, name, value in replaced:
             stack.enter_context(mock.patch.object(target, name, value))
+        stack.enter_context(with_fixed_origins())
         stack.enter_context(mock.patch.dict(spawn._configuration()))
         # Catch commands that fall back to the environment instead of using their --address.
         stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: UNREACHABLE_ADDRESS}))

@@ -21,7 +21,7 @@ from simulator.faults.lost_tail import LostTailWorld
 from simulator.faults.nemesis import ALL_MOMENTS, FAULTS
 from simulator.kinds import CALLS
 from simulator.kinds.election import with_host_clocks
-from simulator.os_patches import with_http, with_os_patches
+from simulator.os_patches import with_fixed_origins, with_http, with_os_patches
 from simulator.scenarios.generate import generate
 from simulator.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned
 from simulator.scenarios.scenario import Scenario, Settings
@@ -99,7 +99,7 @@ def _with_outages(
     ):
         if not is_wanted:
             continue
-        with _without_gc_and_logging(), with_host_clocks():
+        with _without_gc_and_logging(), with_host_clocks(), with_fixed_origins():
             world = make_world(result.seed, on_event)
             try:
                 violation = _violation_of(world.run)

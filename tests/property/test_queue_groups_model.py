@@ -382,7 +382,7 @@ def test_queue_model_notices_a_moved_gate(gate: str, shift: int, monkeypatch: py
     for name, module in list(sys.modules.items()):
         if name.startswith("raftcoord.objects.queue.replica.") and hasattr(module, f"{gate}_SINCE"):
             monkeypatch.setattr(module, f"{gate}_SINCE", getattr(module, f"{gate}_SINCE") + shift)
-    assert any(differs_from_model(seed) for seed in range(200) if starts_old(seed) == (shift < 0))
+    assert any(differs_from_model(seed) for seed in range(1000) if starts_old(seed) == (shift < 0))
 
 
 def after_steps(machine: Machine, operation: Any, session: int) -> tuple[int, list[Any]]:
