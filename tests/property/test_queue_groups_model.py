@@ -161,18 +161,20 @@ class Store:
         assert self.send(session, *(ops.Get(name, ops.ALL) for name in NAMES)) == [(Code.OK, [])] * len(NAMES)
 
 
-def starts_old(seed: int) -> bool:
-    return seed % 7 < 2
+def first_version(seed: int) -> int:
+    return {0: ITEM_GROUPS_SINCE, 1: ITEM_GROUPS_SINCE, 6: JOB_IDS_SINCE - 1}.get(
+        seed % 7, THIS_RELEASE.max_version
+    )
 
 
 class Run(Store):
     """Random commands of four sessions. A bare run sets no options, so that an empty queue is deleted.
 
-    Some runs start at the first cluster version with groups, and are upgraded along the way.
+    Some runs start at an older cluster version, and are upgraded along the way.
     """
 
     def __init__(self, seed: int) -> None:
-        super().__init__(ITEM_GROUPS_SINCE if starts_old(seed) else THIS_RELEASE.max_version)
+        super().__init__(first_version(seed))
         self.blockers: dict[ops.Place, str] = {}  # every blocker id so far, with its group
         self.rng = rng = random.Random(seed)
         self.is_bare = seed % 3 == 0
@@ -382,7 +384,8 @@ def test_queue_model_notices_a_moved_gate(gate: str, shift: int, monkeypatch: py
     for name, module in list(sys.modules.items()):
         if name.startswith("raftcoord.objects.queue.replica.") and hasattr(module, f"{gate}_SINCE"):
             monkeypatch.setattr(module, f"{gate}_SINCE", getattr(module, f"{gate}_SINCE") + shift)
-    assert any(differs_from_model(seed) for seed in range(1000) if starts_old(seed) == (shift < 0))
+    affected = ITEM_GROUPS_SINCE if shift < 0 else ITEM_GROUPS_SINCE + 1  # all these gates are at version 10
+    assert any(differs_from_model(seed) for seed in range(1000) if first_version(seed) == affected)
 
 
 def after_steps(machine: Machine, operation: Any, session: int) -> tuple[int, list[Any]]:
