@@ -1,9 +1,11 @@
 """Three replicas, two gateways, and a driver for each language, shared by the tests of this directory."""
 
 import contextlib
+import secrets
 import shutil
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +13,7 @@ from raftcoord import Admin, Client, LocalCluster
 from tests.conformance.drivers import BUILDERS, Driver, History
 from tests.conformance.fault_proxy import FaultProxy
 from tests.support.gateway_process import GatewayProcess
+from tests.support.old_cluster import cluster_at
 
 
 @pytest.fixture(scope="module")
@@ -24,9 +27,15 @@ def programs(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def cluster(programs):
-    with LocalCluster(3) as cluster:
-        yield cluster
+def cluster(programs, request, tmp_path_factory):
+    """Three replicas, or with a parameter, one replica at that cluster version."""
+    if version := getattr(request, "param", None):
+        secret = secrets.token_hex(32)
+        with cluster_at(version, tmp_path_factory.mktemp("old"), secret=secret) as address:
+            yield SimpleNamespace(address=address, secret=secret)
+    else:
+        with LocalCluster(3) as cluster:
+            yield cluster
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ import pytest
 
 from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Pub, Variable
+from raftcoord.protocol.versions import THIS_RELEASE
 from tests.conformance.drivers import FINAL, Driver, build_go, build_typescript
 from tests.conformance.fault_proxy import FaultProxy
 from tests.conformance.workloads import TTL_MS, Holds, Stream, Writes
@@ -104,7 +105,13 @@ def previous_programs(previous_gateway, tmp_path_factory):
     return {"go": build_go(directory, clients), "typescript": build_typescript(directory, clients)}
 
 
-@pytest.mark.parametrize("previous", ["clients", "gateway", "one of two gateways"])
+@pytest.mark.parametrize(
+    ("previous", "cluster"),
+    # Gateways are upgraded before the cluster version is raised, so two releases share only the earlier one.
+    [("clients", None), ("gateway", None), ("one of two gateways", THIS_RELEASE.max_version - 1)],
+    indirect=["cluster"],
+    scope="module",
+)
 def test_clients_and_gateways_work_with_the_previous_release(
     request, connect, programs, gateways, previous_gateway, client, history, name, previous
 ):

@@ -15,12 +15,12 @@ def release_at(version):
 
 
 @contextlib.contextmanager
-def cluster_at(version, directory, *, can_upgrade=False):
+def cluster_at(version, directory, *, can_upgrade=False, **settings):
     """Serve one replica in a thread, and yield its address. With `can_upgrade`, it runs this release."""
     address, stop = Future(), Future()
 
     async def serve():
-        release, settings = release_at(version), {"peers": {"r1": free_address()}}
+        release, settings["peers"] = release_at(version), {"r1": free_address()}
         if can_upgrade:
             async with (
                 serving(directory, release=release, **settings) as first,
