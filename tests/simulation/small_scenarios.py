@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from simulator.checked_world import CheckedWorld
+from simulator.os_patches import with_fixed_origins
 from simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from simulator.simulation import _without_gc_and_logging
 
@@ -100,7 +101,7 @@ def open_world(
     one: Scenario, on_event: Callable[[float, str, Any], None] | None = None
 ) -> Iterator[CheckedWorld]:
     """Yield a world and clean it up completely, since late finalizers could warn in another test."""
-    with _without_gc_and_logging():
+    with _without_gc_and_logging(), with_fixed_origins():
         world = CheckedWorld(one, on_event)
         try:
             yield world

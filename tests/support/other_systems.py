@@ -32,7 +32,7 @@ IMPORTED_BEFORE = """
 MODULES = "errno fcntl mmap os resource select signal socket termios time"
 # The host's standard library needs these names. Removing `time.tzset` is left to the program under test.
 KEPT = {
-    "os": {"O_TMPFILE"},
+    "os": {"O_TMPFILE", "_clearenv"},  # `os.environ.clear` calls the second
     "select": {"EPOLLIN", "EPOLLOUT", "POLLIN", "POLLOUT"},
     "socket": {"AF_UNIX"},
     "time": {"tzset"},
