@@ -7,6 +7,7 @@ only on the threads of a simulated `Program`. All other threads get the real ser
 import asyncio
 import io
 import os
+import re
 import secrets
 import socket
 import sys
@@ -27,6 +28,7 @@ from raftcoord.cli.app import run
 from raftcoord.client import handle
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.current import spawn
+from raftcoord.client.grants.hold import Hold
 from raftcoord.client.process import default_name
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
@@ -249,6 +251,11 @@ def with_http() -> Iterator[None]:
         yield
 
 
+def _describe_owner(hold: Hold, describe: Callable[[Hold], str] = Hold.describe_owner) -> str:
+    """Omit the number in a default task or thread name. It counts across runs, and a nack can store it."""
+    return re.sub(r"\b(Task|Thread)-\d+", r"\1", describe(hold))
+
+
 def with_fixed_origins() -> AbstractContextManager[object]:
     """Hide the real host and pid, which would differ in a replay. About half of the clients report none."""
     return mock.patch.object(
@@ -295,6 +302,7 @@ def with_os_patches() -> Iterator[None]:
                 lambda end: end.peer_certificate if isinstance(end, _Socket) else peer_fingerprint(end),
             ),
             (last_failure, "traceback", SimpleNamespace(walk_tb=_walk_fixed_traceback)),
+            (Hold, "describe_owner", _describe_owner),
             (TokenSource, "find", _token),
             (TokenSource, "has_files", False),
             (viewer, "asyncio", loops),
