@@ -47,9 +47,10 @@ class TestWithoutFaults:
             assert len(views) == replicas
             assert len({(view.term, view.commit_index, view.applied_index) for view in views}) == 1
             assert views[0].commit_index == world.raft_checks.commit_index
-            # All replicas restart after the last command. The log ends with the new term's no-op, which the
-            # oracle does not see, unless the leader then recorded the outage with `SetEpoch`.
-            assert world.raft_checks.commit_index - world.oracle.index in (0, 1)
+            # All replicas restart after the last command. The log ends with each later leader's no-op, which
+            # the oracle does not see, unless a leader then recorded the outage with `SetEpoch`.
+            leaders = len(world.raft_checks._leaders)
+            assert world.raft_checks.commit_index - world.oracle.index in range(leaders)
             assert [view.is_leader for view in views].count(True) == 1
             assert world.oracle.model.sessions == {}
             assert len(world.records) == 2 * (11 + 11)  # holding a lock takes two calls
