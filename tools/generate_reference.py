@@ -1,4 +1,4 @@
-"""Updates the generated parts of the manual, and of the pages beside the tests and tools.
+"""Updates the generated parts of the manual, and of the pages beside the code.
 
 A page marks each part with two comments, which name the generator and its optional argument:
 
@@ -387,8 +387,8 @@ def written(page: str) -> str:
 
 
 def pages_beside_code(root: Path = ROOT) -> list[Path]:
-    """Return the contributors' pages that are kept with the tests and tools, outside the manual."""
-    return sorted([*root.glob("tests/*/*.md"), *root.glob("tools/*/*.md")])
+    """Return the contributors' pages that are kept with the code, outside the manual."""
+    return sorted([*root.glob("raftcoord/**/*.md"), *root.glob("tests/*/*.md"), *root.glob("tools/*/*.md")])
 
 
 def main(options: list[str], folder: Path = DOCS) -> None:

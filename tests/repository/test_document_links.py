@@ -21,7 +21,7 @@ def document_violations(path: Path, text: str) -> Iterator[str]:
 
 
 def test_docs_have_no_machine_specific_paths_or_dead_links() -> None:
-    patterns = ("*.md", "docs/**/*.md", "tests/*.md", "tests/*/*.md", "tools/*/*.md")
+    patterns = ("*.md", "docs/**/*.md", "raftcoord/**/*.md", "tests/*.md", "tests/*/*.md", "tools/*/*.md")
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     assert files
     assert not [line for file in files for line in document_violations(file, file.read_text("utf-8"))]

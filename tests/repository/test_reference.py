@@ -108,7 +108,7 @@ def test_cli_reference_shows_or_links_every_option_and_exit_code() -> None:
 
 def cited_in_internals(pattern: str) -> set[Any]:
     """Return the matches of `pattern` in the hand-written parts of the pages about internals."""
-    files = [*(generate_reference.DOCS / "internals").glob("*.md")]
+    files = [*(generate_reference.DOCS / "internals").glob("*.md"), *PACKAGE.rglob("*.md")]
     files += [site_pages.ROOT / name for name in INTERNALS_BESIDE_CODE]
     pages = [file.read_text("utf-8") for file in files]
     return {match for text in pages for match in re.findall(pattern, generate_reference.PART.sub("", text))}
