@@ -7,6 +7,7 @@ Pages are plain Markdown and readable without Sphinx. `read` preprocesses each p
   3. `<!-- toctree … -->` becomes a toctree directive.
   4. A code block's title becomes its caption: ```` ```python title="worker.py" ````.
   5. SVG images are inlined, so that they follow the light or dark theme.
+  6. `<!-- the site adds here: commands -->` becomes the `--help` output of every command.
 """
 
 import re
@@ -16,6 +17,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tools"))
 
+import generate_reference
 import site_pages
 
 from raftcoord.version import __version__
@@ -60,6 +62,7 @@ html_theme_options = {
 html_sidebars: dict[str, list[str]] = {"index": []}
 
 FILE = re.compile(r"^<!-- the site has here: (\w+) (\S+) -->$", re.MULTILINE)
+COMMANDS = "<!-- the site adds here: commands -->"
 TOCTREE = re.compile(r"^<!-- toctree\n(.+?)^-->$", re.MULTILINE | re.DOTALL)
 TITLED_BLOCK = re.compile(r'^```(\w+) title="([^"]+)"$', re.MULTILINE)
 PICTURE = re.compile(r"^!\[[^]]*\]\((\S+\.svg)\)$", re.MULTILINE)
@@ -76,6 +79,9 @@ def read(app: Any, name: str, source: list[str]) -> None:
     text = TOCTREE.sub(r"```{toctree}\n:hidden:\n\n\1```", text)
     text = TITLED_BLOCK.sub(r"```{code-block} \1\n:caption: \2\n", text)
     text = PICTURE.sub(r"```{raw} html\n:file: \1\n```", text)
+    if COMMANDS in text:
+        text = text.replace(COMMANDS, generate_reference.commands())
+        app.env.note_reread()  # it depends on the whole CLI
     source[0] = text
 
 

@@ -1,7 +1,7 @@
 // Search ranking: guides come before reference lists, and internals come last.
 // Sphinx inlines this file into its search script, which requires every weight below.
 const LISTS = new RegExp(
-  "^(reference/(asyncio|changelog|classes|commands|dask-classes|errors|log-events|metrics)" +
+  "^(reference/(asyncio|changelog|classes|cli-commands|dask-classes|errors|log-events|metrics)" +
     "|getting-started/examples|integrations/dask-notebook)$",
 );
 const FOR_DEVELOPERS = /^internals\//;

@@ -361,7 +361,6 @@ PARTS: dict[str, Callable[..., str]] = {
         alerts,
         asyncio_classes,
         classes,
-        commands,
         errors,
         excerpt,
         http_errors,
