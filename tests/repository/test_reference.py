@@ -52,17 +52,19 @@ def test_log_events_page_has_a_row_for_every_dask_event() -> None:
     assert logged == set(re.findall(r'"(dask_\w+)', code)), "an event may be logged in another way"
     assert {"dask_call_ambiguous", "dask_values_lost"} <= logged
     page = (generate_reference.DOCS / "reference/log-events.md").read_text("utf-8")
-    assert re.findall(r"^\| `(dask_\w+)`(?: \| [^|]+){3} \|$", page, re.MULTILINE) == sorted(logged)
+    assert re.findall(r"^\| `(dask_\w+)`(?: \| [^|]+){2} \|$", page, re.MULTILINE) == sorted(logged)
 
 
-def test_log_events_page_lists_exactly_the_events_that_are_logged() -> None:
+def test_every_logged_event_is_documented_or_declared_diagnostic() -> None:
+    """A documented event is a stable interface. Any other event belongs in `diagnostic_events.txt`."""
     code = "".join(path.read_text("utf-8") for path in PACKAGE.rglob("*.py"))
     call = r"(?:(?:logger|\))\.(?:info|warning|error|exception|critical)\(|logger\.log\([^,]+,|warn_once\()"
     logged = set(re.findall(rf'{call}\s*f?"([a-z_]+)[ "]', code))
     assert len(logged) > 150
     page = (generate_reference.DOCS / "reference/log-events.md").read_text("utf-8")
     first_cells = "".join(re.findall(r"^\| (`[^|]+)", page, re.MULTILINE))
-    listed = set(re.findall(r"`(\w+)`", first_cells + page.partition("## Diagnostic events")[2]))
+    diagnostic = Path(__file__).with_name("diagnostic_events.txt").read_text("utf-8").split()
+    listed = {*re.findall(r"`(\w+)`", first_cells), *diagnostic}
     assert logged - listed == set()
     assert [event for event in listed - logged if not re.search(rf'"{event}[ "]', code)] == []
 
