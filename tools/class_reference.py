@@ -56,6 +56,8 @@ DASK_TYPES = {
     "loop": "Any",
     "worker": "Any",
 }
+# What any Dask call can raise, which its page says once.
+DASK_TIMEOUT = re.compile(r"TimeoutError: no replica responded (within `raftcoord.timeout`|in time)\.")
 # Entries that say no more than the error reference does, so a link replaces them.
 GENERAL_ERRORS = re.compile(
     r"CallTimeout: (the call timed out and had no effect|no replica responded in time)\."
@@ -266,11 +268,12 @@ def markdown(docstring: str) -> str:
             parts.append("\n".join(_entry(each) for each in entries if not _matches(COMMON_ARGUMENTS, each)))
             continue
         general = [each for each in entries if title == "Raises" and _matches(GENERAL_ERRORS, each)]
-        items = [_entry(each) for each in entries if each not in general]
+        items = [_entry(each) for each in entries if each not in general and not _matches(DASK_TIMEOUT, each)]
         if general:
             errors = [each.partition(":")[0].strip() for each in general]
             items.append("- " + ", ".join(f"[`{error}`](errors.md#{error.lower()})" for error in errors))
-        parts.append(f"{title}:\n\n" + "\n".join(items))
+        if items:
+            parts.append(f"{title}:\n\n" + "\n".join(items))
     return "\n\n".join(filter(None, parts))
 
 

@@ -270,17 +270,11 @@ def promises() -> str:
 def alerts() -> str:
     """Return the table of alerts in `cluster/alerts.yml`."""
     (group,) = yaml.safe_load((ROOT / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
-    rows = ["| Alert | Meaning | What to do |", "|---|---|---|"]
+    rows = ["| Alert | Meaning |", "|---|---|"]
     for rule in group["rules"]:
         summary = re.sub(r"(queue|gateway|task|leader) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
         summary = re.sub(r"\{\{ \$labels\.\w+ }}", "a replica", summary)
-        summary = summary[0].upper() + summary[1:]
-        advice = re.sub(
-            r'"([^"]+)" in the troubleshooting guide',
-            lambda see: f"[{see[1]}](../operations/troubleshooting.md#{see[1].lower().replace(' ', '-')})",
-            rule["annotations"]["description"],
-        )
-        rows.append(f"| `{rule['alert']}` | {summary} | {advice} |")
+        rows.append(f"| `{rule['alert']}` | {summary[0].upper()}{summary[1:]} |")
     return "\n".join(rows)
 
 
