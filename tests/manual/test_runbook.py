@@ -34,7 +34,6 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "systemctl enable ": "`runbook.Host` starts the service",
     "systemctl disable ": "simulated hosts never start the service automatically",
     "systemctl daemon-reload": "`test_systemd_service.py` runs it",
-    "raftcoord upgrade --force": "`test_upgrade_dropping_queues.py` runs it",
     "docker ": "`make test-containers` runs the Docker guide",
     "kubectl ": "`test_pods.py` runs it, in `make package`",
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
@@ -53,7 +52,6 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     ),
     "raftcoord end-session SESSION": "it needs a client that holds a lock; the CLI tests cover it",
     "raftcoord ls": "its output depends on the earlier pages; the CLI tests cover it",
-    "raftcoord auth ": "it needs a cluster that 0.1.0 created; `test_first_release.py` runs it",
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
     **dict.fromkeys(
