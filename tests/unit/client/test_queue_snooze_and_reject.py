@@ -11,7 +11,7 @@ from raftcoord.objects.queue import operations as ops
 from tests.support.autojump_loop import let_pass
 from tests.support.fenced_writes import client_of
 from tests.support.old_cluster import release_at
-from tests.support.queue_helpers import filled, hold_back
+from tests.support.queue_helpers import delay_responses, filled, hold_back
 from tests.support.server_harness import serving_three
 
 
@@ -185,3 +185,125 @@ async def test_client_that_records_no_failures_stores_no_reason(rig, monkeypatch
     await consume(rig, "work", lambda claim: ("reject", "a secret"))
     [letter] = [item async for item in (await rig.jobs.dead_letters()).items()]
     assert str(letter.last_failure) == "rejected without a reason"
+
+
+async def end_prefetched(jobs, end):
+    """End each job of a prefetching loop. Return for how many jobs that took time."""
+    now, waits = asyncio.get_running_loop().time, 0
+    async for claim in jobs.claims(0, prefetch=10):
+        async with claim:
+            started_at = now()
+            await end(claim)
+            waits += now() > started_at
+    return waits
+
+
+@pytest.mark.parametrize(
+    ("end", "version", "put", "waits"),
+    [
+        (lambda claim: claim.snooze("1h"), 11, {}, 0),
+        (lambda claim: claim.reject(), 11, {}, 0),
+        (lambda claim: claim.reject(), 10, {}, 0),
+        (lambda claim: claim.reject(), 11, {"ttl": "2h"}, 0),
+        (lambda claim: claim.snooze("1h"), 10, {}, 4),
+        (lambda claim: claim.snooze("1h"), 11, {"ttl": "2h"}, 4),
+        (lambda claim: claim.snooze("1h"), 11, {"group": "a"}, 4),
+        (lambda claim: claim.snooze("1h", timeout=5), 11, {}, 4),
+        (lambda claim: claim.reject(timeout=5), 11, {}, 4),
+    ],
+)
+async def test_prefetched_job_waits_only_if_its_end_may_be_refused(end, version, put, waits):
+    async with filled(0, version) as (peer, jobs):
+        await jobs.configure(dead_letter="dead", **({"group_limit": 4} if "group" in put else {}))
+        await jobs.put_many(range(4), **put)
+        delay_responses(peer, 0.001)
+        assert await end_prefetched(jobs, end) == waits
+        letters = await aio.Queue("dead", client=jobs.client).qsize()
+        assert ([item.deliveries async for item in jobs.items()], letters) in (([0] * 4, 0), ([], 4))
+
+
+@pytest.mark.parametrize("end", [lambda claim: claim.snooze("2h"), lambda claim: claim.reject()])
+async def test_prefetching_loop_still_raises_a_refusal(end):
+    async with filled(0) as (_, jobs):
+        await jobs.put_many(range(3), ttl="1h")
+        with pytest.raises(InconsistentOptions):
+            await end_prefetched(jobs, end)
+        assert await jobs.unfinished() == 3
+
+
+async def test_batched_reject_that_is_refused_after_all_nacks_its_item(caplog):
+    async def reject(claim):
+        if claim.value == "new":
+            await claim.reject()
+            return
+        await claim.ack()
+        if claim.value == 1:  # the loop still believes that the queue has a dead-letter queue
+            await jobs.delete()
+            await aio.Queue("jobs", client=jobs.client, retry_delay="1h").put_many(["new", "new"])
+
+    async with filled(2, dead_letter="dead") as (_, jobs):
+        await end_prefetched(jobs, reject)
+        await let_pass(1)
+        assert [(item.deliveries, item.last_failure.cause) async for item in jobs.items()] == [
+            (1, "nack")
+        ] * 2
+        assert (caplog.text.count("release_failed"), jobs.client.core.grants()) == (2, [])
+
+
+async def _in_block(jobs, handler):
+    async with jobs.claim() as claim:
+        await handler(claim)
+
+
+async def _in_guard(jobs, handler):
+    async with jobs.claim().guard() as claim:
+        await handler(claim)
+
+
+async def _in_prefetching_loop(jobs, handler):
+    await end_prefetched(jobs, handler)
+
+
+async def _then_ack(jobs, handler):
+    async with jobs.claim() as claim:
+        await handler(claim)
+        await claim.ack()
+
+
+async def _then_transaction(jobs, handler):
+    async def ack(transaction):
+        transaction.ack(claim)
+
+    async with jobs.claim() as claim:
+        await handler(claim)
+        await jobs.client.transact(ack)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("method", ["nack", "snooze", "reject"])
+@pytest.mark.parametrize(
+    "way", [_in_block, _in_guard, _in_prefetching_loop, _then_ack, _then_transaction, 1, 5]
+)
+async def test_forgotten_await_fails_the_delivery(way, method, caplog):
+    async def handler(claim):
+        getattr(claim, method)("1h")
+        return True
+
+    async with filled(1, retry_delay="1h") as (_, jobs):
+        if isinstance(way, int):
+            await jobs.work(handler, concurrency=way, timeout=0)
+            assert "job_failed" in caplog.text
+        else:
+            with pytest.raises(TypeError, match=rf"write `await claim\.{method}"):
+                await way(jobs, handler)
+        [item] = [item async for item in jobs.items()]
+        assert (item.deliveries, item.last_failure.error_type) == (1, "TypeError")
+
+
+@pytest.mark.parametrize("arguments", [("soon",), ()])
+async def test_call_that_has_raised_does_not_count_as_forgotten(arguments):
+    async with filled(1) as (_, jobs):
+        async with jobs.claim() as claim:
+            with pytest.raises((ValueError, TypeError)):
+                await claim.snooze(*arguments)
+        assert await jobs.unfinished() == 0

@@ -6,7 +6,8 @@ Invariants:
 
 from collections.abc import Iterator
 from itertools import zip_longest
-from typing import Any
+from operator import itemgetter
+from typing import Any, Final
 
 from raftcoord.machine.context import Context
 from raftcoord.objects.queue.operations import ClaimedRun
@@ -15,11 +16,15 @@ from raftcoord.objects.queue.replica.items import WITH_FAILURE, ExtendedItem, Tr
 from raftcoord.objects.queue.replica.runs import Run
 from raftcoord.objects.queue.stamps import unstamped
 
+_expiry_of: Final = itemgetter(2)  # of a `Claim.place`
+
 
 def as_run(run: Run, index: int, context: Context) -> ClaimedRun:
     """Return a run as `ClaimRuns` reports it."""
     items: list[Any] = run.items
     claimed: ClaimedRun = {"queue": index, "fence": run.fence, "values": items.copy()}
+    if isinstance(run.places, list) and any(map(_expiry_of, run.places)):
+        claimed["may_expire"] = True
     if run.is_plain:
         return claimed
     # Every record is a prefix of `ExtendedItem`, so a missing field is None, and a missing column is empty.
