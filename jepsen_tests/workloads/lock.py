@@ -111,7 +111,8 @@ def _lapsed_grants(calls: Iterable[Call]) -> Iterable[Call]:
 
     As the manual says, an idempotency key lives only as long as its lease. If the response to a grant is lost
     and the lease expires, the retry is a new acquire, and others may have found the lock held in between.
-    Likewise, Dask's classes retry in a new session, and the lost session may hold the lock until it expires.
+    Likewise, a waiting call and any call of Dask's classes are retried in a new session, and the lost session
+    may hold the lock until it expires.
     """
     ttl_ns = min(SESSION_TTLS_S) * (1 - CLOCK_DRIFT_MAX) * 1e9
     for call in calls:
@@ -122,7 +123,10 @@ def _lapsed_grants(calls: Iterable[Call]) -> Iterable[Call]:
             # A client that was killed during the call has not recorded whether it retried.
             if call.ended_at is None or (call.is_retried and call.ended_at - call.called_at > ttl_ns):
                 yield attempt
-        elif call.client.endswith(":dask") and call.session_before not in (call.session, None):
+        elif (call.value or call.client.endswith(":dask")) and call.session_before not in (
+            call.session,
+            None,
+        ):
             yield replace(attempt, session=call.session_before)
 
 

@@ -5,7 +5,8 @@ names the locks of a `MultiLock` by joining them with "+".
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -16,6 +17,7 @@ from raftcoord.client.lease_handle import Block
 from raftcoord.objects.lock import operations as ops
 from raftcoord.protocol.errors import Code, NotHolder, RaftcoordError
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.values import pack_name
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
 from simulator.caller import Caller, step_timeout_s
@@ -76,6 +78,7 @@ class Locks(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.grants: list[Held] = []
+        self.lapsed: list[Held] = []  # the grants that ended with their session
 
     def names(self) -> Iterable[bytes]:
         held = [name for held in self.grants for name in held.names]
@@ -99,6 +102,7 @@ class Locks(ObjectKind):
         return [name for held in self.grants if held.session == session_id for name in held.names]
 
     def end(self, ended: list[int], fences: set[Number]) -> None:
+        self.lapsed += [held for held in self.grants if held.fence in fences]
         self.grants = [held for held in self.grants if held.fence not in fences]
 
     def offers(self, wait: Wait) -> Iterable[bytes]:
@@ -366,26 +370,55 @@ _GRANTS: Final = dict.fromkeys(
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    return check_locks(records)
+    return check_locks(records, model.of(Locks).lapsed)
 
 
-def check_locks(records: list[Record]) -> Iterator[History]:
+def check_locks(records: list[Record], lapsed: Sequence[Held] = ()) -> Iterator[History]:
     """Yield the history of each lock for the linearizability checker.
 
     Locks with readers are skipped: any reader may lose its grant early, in too many orders for the search to
     finish. `checks/mutual_exclusion.py` covers them.
+
+    Args:
+        lapsed: the grants that ended with their session, according to the log.
     """
     object_records = [record for record in records if record.kind in (*_GRANTS, "release")]
     for name in sorted({name for record in object_records for name in record.name.split("+")}):
         calls = [record for record in object_records if name in _names_held(record)]
-        kinds = {record.kind for record in calls}
+        kinds = {record.kind for record in object_records if name in record.name.split("+")}
         if "acquire_read" not in kinds:
             # A waiting `MultiLock` can make a non-blocking acquire fail even though the lock is free.
             refusals = "acquire_many" not in kinds
             operations = [
                 one for number, record in enumerate(calls) for one in _operations(record, number, refusals)
             ]
+            if refusals:
+                fences = [held.fence.assigned for held in lapsed if pack_name(name) in held.names]
+                operations += _unseen_grants(calls, fences)
             yield f"lock {name}", models.LockModel(), operations
+
+
+def _unseen_grants(calls: list[Record], lapsed_fences: list[int]) -> Iterator[search.Operation]:
+    """Yield the operations for the lapsed grants that no call returned.
+
+    If a waiter's session ends, the same call waits again in the next session, so it can be granted once in
+    each. Meanwhile, others find the lock held. Each grant's fencing token fixes its place in the history, so
+    it explains no refusal at another time.
+    """
+    granted = {fence_of(call.result): call for call in calls if succeeded(call) and call.result}
+    for fence in lapsed_fences:
+        if fence not in granted:
+            holder = f"lapsed grant {fence}"
+            call_at = max((call.call_at for other, call in granted.items() if other < fence), default=0)
+            ends = (call.return_at for other, call in granted.items() if other > fence)
+            yield search.Operation(
+                client=holder,
+                call_at=call_at,
+                return_at=min(ends, default=math.inf),
+                input=models.Acquire(holder),
+                output=fence,
+            )
+            yield search.Operation(client=holder, call_at=call_at, input=models.SessionEnd(holder))
 
 
 def _operations(record: Record, number: int, refusals: bool) -> Iterator[search.Operation]:

@@ -212,6 +212,17 @@ def test_lock_checker_lets_only_a_dask_retry_meet_its_lost_session(client, sessi
     assert history.call("acquire", False, 8).call("release", 8, 8).judged("lock") == verdict
 
 
+@pytest.mark.parametrize(("session_before", "verdict"), [(3, "VALID"), (12, "INVALID")])
+def test_lock_checker_lets_a_waiter_be_granted_in_each_of_its_sessions(session_before, verdict):
+    """The lock is found held, is granted to another client, and only then to the waiter."""
+    history = History()
+    history.call("acquire", True, 9, process=2, client="2:aio", at=(0.1, 1.4))
+    history.events[0]["session"] = session_before
+    history.call("acquire", False, False, kind="fail", error="Refused: it is held", at=(1.1, 1.15))
+    history.call("acquire", False, 8, at=(1.2, 1.25)).call("release", 8, 8, at=(1.3, 1.35))
+    assert history.judged("lock") == verdict
+
+
 def test_jepsen_matrix_has_one_http_run_per_supported_workload(monkeypatch):
     planned = []
     monkeypatch.setattr(command_line, "run_matrix", lambda runs, *_: planned.extend(runs))

@@ -4,12 +4,17 @@ from typing import Any
 
 import pytest
 
+from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import ExpireSessions
+from raftcoord.protocol.values import pack_name
 from raftcoord.testing.world.violation import Violation
 from simulator.kinds.limit import check_rates
 from simulator.records import Outcome
 from tests.simulation.call_history_builder import History
+from tests.simulation.log_builder import Log
 
 
 class TestVariables:
@@ -25,6 +30,62 @@ class TestLocks:
     def test_history_checker_rejects_refused_acquire_of_free_lock(self) -> None:
         history = History().add("acquire", False, False)
         history.rejected("linearizable", "lock x")
+
+
+def _waiter_with_lapsed_grants(count: int, kind: str = "acquire") -> tuple[History, list[int]]:
+    """Return a history in which one waiter's first `count` sessions expire with the lock, and the tokens.
+
+    During each lapsed grant, a non-blocking acquire is refused. After each, another client takes the lock.
+    The waiter finally holds the lock from time 100, and has not released it.
+    """
+    log, history, fences = Log(sessions=count + 2), History(), []
+
+    def acquire(session: int) -> int:
+        fences.append(log.do(session, Acquire([pack_name("x")], 1, False))[1][0])
+        return fences[-1]
+
+    for session in range(1, count + 1):
+        acquire(session)
+        history.add("acquire", False, False)
+        log.add(Command(0, 0, 0, ExpireSessions([log.sessions[session]])))
+        log.do(0, Release(fence := acquire(0)))
+        history.add("acquire", True, fence).add("release", fence)
+    history.model = log.oracle.model
+    return history.add(kind, True, acquire(count + 1), at=(0, 100)), fences
+
+
+class TestLapsedGrants:
+    """A waiter is granted in a session that expires before the response arrives, and waits again."""
+
+    @pytest.mark.parametrize("kind", ["acquire", "acquire_write"])
+    @pytest.mark.parametrize("count", [1, 3])
+    def test_history_checker_accepts_a_lock_grant_per_session(self, count: int, kind: str) -> None:
+        history, fences = _waiter_with_lapsed_grants(count, kind)
+        history.add("release", fences[-1]).check()
+
+    def test_history_checker_rejects_refusal_of_lock_without_a_lapsed_grant(self) -> None:
+        history, _ = _waiter_with_lapsed_grants(1)
+        history.model = History().model
+        history.rejected("linearizable", "lock x")
+
+    def test_history_checker_rejects_refusal_of_lock_after_the_lapsed_grant(self) -> None:
+        history, fences = _waiter_with_lapsed_grants(1)
+        history.records = history.records[1:-1]  # the lapsed grant has no other refusal to explain
+        history.add("acquire", False, False).add("acquire", True, fences[-1])
+        history.rejected("linearizable", "lock x")
+
+    def test_history_checker_lets_multilock_wait_for_a_lock_that_it_never_gets(self) -> None:
+        """Its first session is ahead in the wait queue of x. Its next session gets the other two locks."""
+        history = History().add("acquire", False, False)
+        history.add("acquire_many", True, (9, ("y", "z")), at=(0, 100), name="x+y+z").check()
+
+    @pytest.mark.parametrize("invariant", ["one holder", "linearizable"])
+    def test_history_checker_rejects_double_grant_of_lock(self, invariant: str) -> None:
+        history, fences = _waiter_with_lapsed_grants(3)
+        history.add("acquire", True, fences[-1] + 1).add("release", fences[-1])
+        if invariant == "one holder":  # it compares only grants that were released
+            history.add("release", fences[-1] + 1)
+        history.rejected(invariant, "lock x")
 
 
 class TestQueues:
