@@ -1,13 +1,17 @@
 """Tests, most of them deliberately failing, that are run by `test_failures.py`."""
 
+import asyncio
 import os
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftcoord import Client, Queue, Variable
+from raftcoord import Client, Queue, Variable, aio
 
 if "raftcoord.testing.chaos.one_test" in sys.modules:
     from raftcoord.testing.chaos import one_run
@@ -61,3 +65,26 @@ def test_replica_failure_fails_chaos_run(raftcoord_chaos: Any) -> None:
     replica = raftcoord_chaos._world.replicas["r2"]
     replica.server._on_engine_failure(RuntimeError("as if it were broken"))
     time.sleep(1)
+
+
+def test_records_its_default_names(raftcoord_chaos: Any) -> None:
+    names = []
+
+    async def program() -> None:
+        async def write_late() -> None:
+            await asyncio.sleep(1)
+            await aio.Variable("result").set(1)
+
+        jobs = aio.Queue[str]("jobs")
+        await jobs.put("job", group="one")
+        async with jobs.claim() as claim:
+            leftover = asyncio.create_task(write_late())
+            await claim.nack()
+        await (await jobs.claim()).ack()
+        (refusal,) = await asyncio.gather(leftover, return_exceptions=True)
+        with ThreadPoolExecutor() as pool:
+            in_pool = pool.submit(lambda: threading.current_thread().name).result()
+        names.extend([str(refusal), threading.Thread().name, in_pool])
+
+    raftcoord_chaos.run(program, kinds=())
+    Path(os.environ["NAMES"]).write_text("\n".join(names))

@@ -108,3 +108,20 @@ def test_chaos_reports_line_where_test_blocks_forever() -> None:
 @pytest.mark.raftcoord_seeds(1)
 def test_chaos_test_can_call_pytest_skip(raftcoord_chaos: object) -> None:
     pytest.skip("because it can")
+
+
+def test_chaos_default_names_do_not_depend_on_what_ran_before_the_test(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A replay loads fewer conftest files. A refused write names its holder, and a nack stores that text."""
+    (tmp_path / "ran_before.py").write_text(
+        "import asyncio, concurrent.futures, threading\n"
+        "asyncio.run(asyncio.sleep(0)), threading.Thread(), concurrent.futures.ThreadPoolExecutor()"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    for name, options in {"search": ("-p", "ran_before"), "replay": ()}.items():
+        monkeypatch.setenv("NAMES", str(tmp_path / name))
+        fail("test_records_its_default_names", *options, "--raftcoord-seed", "1", code=0)
+    search, replay = ((tmp_path / name).read_text() for name in ("search", "replay"))
+    assert re.search(r"Holder: task Task-\d+", search)
+    assert search == replay

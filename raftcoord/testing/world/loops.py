@@ -92,6 +92,7 @@ class ThreadLoop(asyncio.BaseEventLoop):
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         """Return a task with a deterministic hash. A task factory would make `work` forgo eager starts."""
+        options["name"] = self.sim_process.scheduler.task_name(options.get("name"))
         if self.get_task_factory() is not None or self.is_closed():
             return super().create_task(coro, **options)
         task: asyncio.Task[Any] = SimTask(coro, loop=self, **options)
