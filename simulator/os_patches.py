@@ -40,6 +40,7 @@ from raftcoord.runtime.threads import map_in_threads, start_thread
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
 from raftcoord.sync.loop_thread import call
 from raftcoord.testing.world.programs import current_program
+from simulator.checks.probe import with_postponed_waits
 from simulator.programs import Program, ProgramThread
 
 HAS_HTTP: Final = find_spec("prometheus_client") is not None
@@ -313,6 +314,7 @@ def with_os_patches() -> Iterator[None]:
         for target, name, value in replaced:
             stack.enter_context(mock.patch.object(target, name, value))
         stack.enter_context(with_fixed_origins())
+        stack.enter_context(with_postponed_waits())
         stack.enter_context(mock.patch.dict(spawn._configuration()))
         # Catch commands that fall back to the environment instead of using their --address.
         stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: UNREACHABLE_ADDRESS}))

@@ -113,9 +113,15 @@ class Oracle:
         """Advance past an entry that has no commands."""
         self.index = index
 
-    def apply_entry(self, index: int, payload: bytes, applied: Applied) -> None:
-        """Apply the next entry to the model and compare it with the machine's output. Raises Violation."""
-        self.index = index
+    def apply_entry(
+        self, index: int, payload: bytes, applied: Applied, postponed: Container[Key] = ()
+    ) -> None:
+        """Apply the next entry to the model and compare it with the machine's output. Raises Violation.
+
+        Args:
+            postponed: see `Deferral.postponed`.
+        """
+        self.index, self.model.deferral.postponed = index, postponed
         now_ms, commands = _decode(payload)
         ended: list[int] = []
         served = 0  # effects compared so far; the machine lists them in command order
@@ -295,7 +301,10 @@ class Oracle:
             wait_queue = expected.get(served.object_key) if served is not None else None
             if served is None or not wait_queue:
                 raise Violation("machine", f"{where} was served, but should still be waiting")
-            wait, result = wait_queue.pop(0)
+            position = 0
+            if served.kind == "limit" and code == Code.OK:  # its refusals follow the permits of the same step
+                position = next((n for n, (_, one) in enumerate(wait_queue) if one[0] != Code.FENCED), 0)
+            wait, result = wait_queue.pop(position)
             if wait is not served:
                 raise Violation("first in, first out", f"{where} was served before session {wait.session}")
             self._compare(result, (code, payload), where)

@@ -5,11 +5,15 @@ The probes that the chaos fixture needs too are in `raftcoord/testing/raft_check
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from typing import Any
+from unittest import mock
 
 from raftcoord.machine import Machine
+from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.machine.sizes import size_of_stored
+from raftcoord.machine.wait_queue import Waiter
 from raftcoord.members.membership import Membership
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.journal.segment import segment_name
@@ -80,6 +84,24 @@ def answerable_deferred_watches(server: ReplicaServer) -> list[object]:
     """Return the watches that are still deferred although their variable has changed."""
     deferred = server.frontend.deferred_watches.by_connection.values()
     return [request for request, _ in deferred if server._machine.query(request.operation) is not None]
+
+
+def with_postponed_waits() -> AbstractContextManager[object]:
+    """Make every machine note its `postponed_waits`, which no result shows."""
+    postpones_check = Context.postpones_check
+
+    def noting(context: Context, waiter: Waiter) -> bool:
+        if is_postponed := postpones_check(context, waiter):
+            vars(context).setdefault("postponed", {})[waiter.session, waiter.sequence] = context.applied
+        return is_postponed
+
+    return mock.patch.object(Context, "postpones_check", noting)
+
+
+def postponed_waits(machine: Machine) -> set[tuple[int, int]]:
+    """Return (session, sequence) of each wait whose token check the last batch has postponed."""
+    context = machine._context
+    return {key for key, applied in vars(context).get("postponed", {}).items() if applied is context.applied}
 
 
 def untracked_deadlines(machine: Machine) -> list[object]:

@@ -19,7 +19,7 @@ from raftcoord.protocol.sessions import SessionOrigins
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
-from simulator.checks.probe import size_of_store, state_of, untracked_deadlines
+from simulator.checks.probe import postponed_waits, size_of_store, state_of, untracked_deadlines
 from simulator.kinds.queue import learn_item_ids
 from simulator.model.store import compare
 
@@ -57,7 +57,7 @@ class StateChecks:
                 )
             self._indexes.append(index)
             self._outcomes.append(outcome)
-            self.oracle.apply_entry(index, payload, applied)
+            self.oracle.apply_entry(index, payload, applied, postponed_waits(machine))
             learn_item_ids(self.oracle.model, machine)
             if self.oracle.model.quotas.limits:
                 self.oracle.model.quotas.end_batch(recounted_by_prefix(machine))

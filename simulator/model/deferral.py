@@ -7,8 +7,10 @@ Checked invariants:
   1. Only a batch that says so leaves a wait unserved.
   2. A deferred wait is next in its wait queue when it is served, or gets the result from when it was woken.
   3. No command gets a negative result, or removes items, while a waiter on its object could be served.
+  4. Only a wait with many fencing tokens has their check postponed. It then stays in its wait queue.
 """
 
+from collections.abc import Container
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.machine import Applied
@@ -24,6 +26,9 @@ if TYPE_CHECKING:
     from simulator.model.store import Model, OperationResult, Wait
 
 _REMOVES_ITEMS: Final = (queue.Clear, queue.Move, queue.CancelItem, queue.Reschedule, queue.Close)
+# The least that a postponed wait has, of either.
+_POSTPONED_RANGES_MIN: Final = 10
+_POSTPONED_TOKENS_MIN: Final = 100
 
 
 class Deferral:
@@ -32,12 +37,14 @@ class Deferral:
     Attributes:
         is_active: whether the current batch leaves waits to the next batch.
         woken: the waits that have left their wait queue, with their undelivered results.
+        postponed: (session, sequence) of the waits whose tokens the current batch has no budget to check.
     """
 
     def __init__(self, model: Model) -> None:
         self._model = model
         self.is_active = False
         self.woken: dict[Wait, OperationResult] = {}
+        self.postponed: Container[tuple[int, int]] = ()
         self._codes: dict[tuple[int, int], int] = {}  # of the waits that the current batch completes
 
     def begin_batch(self, applied: Applied) -> None:
@@ -66,6 +73,13 @@ class Deferral:
 
     def defers_grant(self, wait: Wait) -> bool:
         """Whether the wait stays in its wait queue during this batch, unless its object is deleted."""
+        if (wait.session, wait.sequence) in self.postponed:
+            if (
+                len(wait.ranges) < _POSTPONED_RANGES_MIN
+                and sum(map(len, wait.ranges)) < _POSTPONED_TOKENS_MIN
+            ):
+                raise Violation("machine", f"the token check of {wait} was postponed, although it is cheap")
+            return True
         code = self._codes.get((wait.session, wait.sequence), Code.CLOSED)
         return self.is_active and code == Code.CLOSED and self._may_defer_grant(wait)
 

@@ -35,6 +35,7 @@ RETRY_DELAY_MS_MAX = 300_000
 BATCH_ITEMS_MAX = 10_000
 GET_BYTES_MAX = 8_000_000
 LARGE_ANSWER_BYTES = 16_384
+_OVERFULL_WAIT_RANGES_MAX: Final = 10
 _REACHED_IN_A_RUN: Final = 1000
 
 SESSION_FULL: Final = (Code.LIMIT, "too many unconfirmed sequences in this session")
@@ -84,6 +85,11 @@ def rejection(
     if prefixes := model.quotas.refusing(operation):
         return Code.STORE_FULL, f"the prefix '{prefixes[0]}' is over its quota"
     return limit if limit is not None and may_reject(model, session_id, operation) else None
+
+
+def refuses_fenced_wait(model: Model, operation: Operation[Any], ranges: int) -> bool:
+    """Whether an overfull store refuses to let a write wait, because it has too many token ranges."""
+    return operation.waits and ranges > _OVERFULL_WAIT_RANGES_MAX and model.fullness is QuotaState.OVERFULL
 
 
 def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool:

@@ -14,7 +14,7 @@ Invariants:
 import copy
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from raftcoord.machine import Applied
@@ -22,7 +22,7 @@ from raftcoord.machine.deadlines import lane_of
 from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fenced import Fenced
-from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.operation import Operation, name_of, without_waiting
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return, SessionOrigins
 from raftcoord.protocol.versions import THIS_RELEASE
@@ -147,7 +147,7 @@ class Wait:
     session: int
     sequence: int
     operation: Operation[Any]
-    tokens: tuple[int, ...] = ()  # of a fenced write
+    ranges: tuple[range, ...] = ()  # the tokens of a fenced write
 
     @property
     def kind(self) -> str:
@@ -391,9 +391,9 @@ class Model:
         limit = (Code.LIMIT, actual[1]) if actual[0] == Code.LIMIT else None
         if limit == limits.READERS_FULL and self.is_read_only(session_id):
             return limit
-        tokens: tuple[int, ...] = ()
+        ranges: tuple[range, ...] = ()
         if isinstance(operation, Fenced):
-            tokens = tuple(one.first + n for one in operation.guards.held for n in range(one.count))
+            ranges = tuple(range(one.first, one.first + one.count) for one in operation.guards.held)
             operation = operation.write
         if self.deferral.is_active:
             if actual[0] == Code.BUSY:
@@ -401,12 +401,17 @@ class Model:
             self.deferral.check_result(session_id, operation, actual)
             if isinstance(operation, Cancel) and actual[1] == [Code.READ_AGAIN, None]:
                 self.sent_to_read.add((session_id, operation.target))
-        rejection = self._fencing_refusal(session_id, tokens) or limits.rejection(
+        rejection = self._fencing_refusal(session_id, ranges) or limits.rejection(
             self, session_id, operation, limit
         )
-        result = rejection or self.attempt(session_id, sequence, operation)
+        is_wait_refused = limits.refuses_fenced_wait(self, operation, len(ranges))
+        result = rejection or self.attempt(
+            session_id, sequence, without_waiting(operation) if is_wait_refused else operation
+        )
+        if is_wait_refused and result is not None and result[0] == Code.EMPTY:
+            result = Code.STORE_FULL, None
         if result is None:
-            self.waits.append(Wait(session_id, sequence, operation, tokens))
+            self.waits.append(Wait(session_id, sequence, operation, ranges))
             return WAITING
         if not isinstance(operation, CloseSession):
             session.results[sequence] = result
@@ -416,9 +421,9 @@ class Model:
         """Return the fencing tokens that a session holds."""
         return {hold.fence.value for hold in self._held() if hold.session == session_id}
 
-    def _fencing_refusal(self, session_id: int, tokens: tuple[int, ...]) -> OperationResult | None:
-        held = self.tokens_of(session_id) if tokens else set()
-        return next(((Code.FENCED, token) for token in tokens if token not in held), None)
+    def _fencing_refusal(self, session_id: int, ranges: tuple[range, ...]) -> OperationResult | None:
+        held = self.tokens_of(session_id) if ranges else set()
+        return next(((Code.FENCED, token) for token in chain(*ranges) if token not in held), None)
 
     def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> OperationResult | None:
         """Try an operation and return its result, or None if it has to wait."""
@@ -667,7 +672,7 @@ class Model:
         if self.deferral.defers_grant(wait):
             return False
         kind = self.kinds[wait.kind]
-        refusal = self._fencing_refusal(wait.session, wait.tokens) if kind.rechecks_tokens else None
+        refusal = self._fencing_refusal(wait.session, wait.ranges) if kind.rechecks_tokens else None
         # A wait that has lost a token stays in its wait queue until it could be served.
         result = (copy.deepcopy(self) if refusal else self).attempt(
             wait.session, wait.sequence, wait.operation

@@ -27,7 +27,9 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fenced import Fenced, Guards, TokenRange
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import Cancel, CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
@@ -35,7 +37,7 @@ from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.testing.world.violation import Violation
 from simulator.checks.oracle import Oracle
 from simulator.checks.prefix_recount import counted_by_prefix, recounted_by_prefix
-from simulator.checks.probe import size_of_store
+from simulator.checks.probe import postponed_waits, size_of_store, with_postponed_waits
 from simulator.scenarios.knobs import tuned
 from tests.support.hypothesis_profiles import examples
 from tests.support.machine_harness import by_leader, entry, restored, snapshot
@@ -125,7 +127,7 @@ class Run:
             self.twin = restored(before)
         payload = entry(self.index, *commands)
         applied = self.machine.apply_entry(payload)
-        self.oracle.apply_entry(self.index, payload, applied)
+        self.oracle.apply_entry(self.index, payload, applied, postponed_waits(self.machine))
         if b"".join(slices) != before or self.twin.apply_entry(payload) != applied:
             raise Violation("same log, same state", f"the restored machine differs at {self.index}")
         assert self.twin.counts() == self.oracle.model.counts()
@@ -152,6 +154,56 @@ class Run:
 @pytest.mark.parametrize("seed", range(len(WORKLOADS) * examples(50)))
 def test_deferral_changes_no_order_and_gives_no_false_result(seed: int) -> None:
     Run(seed).play()
+
+
+class FencedRun(Run):
+    """Each session holds a lock, whose token guards its waits in up to 30 ranges. The quota state varies."""
+
+    def command(self) -> Command[Any]:
+        command, rng, name = super().command(), self.rng, NAMES[0]
+        session = self.machine._context.sessions.get(command.session)
+        if session is None or isinstance(command.operation, Cancel | CloseSession):
+            return command
+        if not session.holds or self.machine.version < THIS_RELEASE.max_version:
+            return Command(session.id, self.sequence, 0, lock.Acquire([name], 1, True, wait=False))
+        if rng.random() < 0.1:
+            return by_leader(SetFullness(rng.choice([QuotaState.HAS_ROOM] * 3 + [QuotaState.OVERFULL])))
+        token = max(session.holds)
+        guards = Guards((TokenRange(token, 1),) * rng.choice([1, 9, 10, 11, 30]))
+        take = limit.Take(name, 20, 2, rng.choice([1, 1, 20]), 4)
+        writes = [take] * 12 + [queue.Get(name, 1), queue.Claim(name), queue.ClaimMany(NAMES, 2, [])]
+        choices: list[Operation[Any]] = [Fenced(write, guards) for write in writes]
+        choices += [take, queue.Put(name, [pack_value(1)] * 2)]
+        # The model is slow while a wait has lost its token, and a wait for a permit ends soon.
+        if all(isinstance(waiter.operation, limit.Take) for waiter in session.waits.values()):
+            choices.append(lock.Release(token))
+        return Command(session.id, self.sequence, command.acked, rng.choice(choices))
+
+    def play(self) -> None:
+        # A postponed wait stays overdue, so its timer fires until the batch's expiry budget is spent.
+        with with_postponed_waits(), tuned({"expiries_per_batch": 6}):
+            super().play()
+
+
+@pytest.mark.parametrize("seed", range(examples(50)))
+def test_model_knows_the_bounds_of_fenced_waits(seed: int) -> None:
+    FencedRun(seed).play()
+
+
+@pytest.mark.parametrize(
+    ("constant", "value"),
+    [
+        ("machine.OVERFULL_WAIT_RANGES_MAX", 9),
+        ("machine.OVERFULL_WAIT_RANGES_MAX", 11),
+        ("context._RANGES_PER_ITEM", 9),
+    ],
+)
+def test_checks_notice_another_bound_of_fenced_waits(
+    constant: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"raftcoord.machine.{constant}", value)
+    with pytest.raises(Violation):
+        [FencedRun(seed).play() for seed in range(50)]
 
 
 def test_put_is_cancelled_after_its_queue_was_closed_and_created_again() -> None:
