@@ -2,13 +2,14 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 import raftcoord
-from benchmarks.width.jobs import BATCH, VALUE
+from benchmarks.width.jobs import BATCH, VALUE, Jobs
 from benchmarks.width.turn import Family, Row, Turn, blocking, on_loop
 from raftcoord import aio
 
@@ -62,6 +63,51 @@ def _write_blocking(turn: Turn, locks: int = 0, is_grouped: bool = False) -> Non
             for _ in range(turn.count):
                 variable.set(VALUE)
     assert variable.get() == VALUE
+
+
+@on_loop
+async def _write_in_batch(turn: Turn, size: int, is_grouped: bool = True) -> None:
+    """Read a whole batch, then write and acknowledge job by job. Its open grouped claims fence each write."""
+    variable: aio.Variable[bytes] = aio.Variable(turn.name)
+    turn.count = turn.scaled(size)
+    queue = await Jobs(groups=turn.count * is_grouped).fill(turn.name, turn.count)
+    with turn.timed():
+        async with await queue.claim_many(turn.count) as batch:
+            for claim, value in [(claim, claim.value) for claim in batch]:
+                await variable.set(value)
+                await claim.ack()
+    assert not await queue.unfinished()
+
+
+@on_loop
+async def _write_in_jobs(turn: Turn, is_grouped: bool, is_update: bool = False) -> None:
+    """Write one variable in each job of `work`."""
+    queue = await Jobs(groups=turn.count * is_grouped).fill(turn.name, turn.count)
+    done = itertools.count()
+
+    async def handle(claim: aio.Claim[Any]) -> None:
+        variable: aio.Variable[int] = aio.Variable(f"{turn.name}/{next(done)}")
+        await (variable.update(lambda total: total + 1, default=0) if is_update else variable.set(1))
+
+    with turn.timed():
+        await queue.work(handle, concurrency=50, timeout=0)
+    assert (next(done), await queue.unfinished()) == (turn.count, 0)
+
+
+@blocking
+def _set_large_dict(turn: Turn, through_dask: bool) -> None:
+    value = dict.fromkeys(map(str, range(turn.scaled(100_000))), 1)
+    variable: Any = raftcoord.Variable(turn.name)
+    if through_dask:
+        from raftcoord.dask import Variable  # only this row needs Dask
+
+        variable = Variable(turn.name, address=turn.cluster.address)
+    variable.set({})  # opens the session
+    with turn.timed():
+        for _ in range(turn.count):
+            variable.set(value)
+    assert variable.get() == value
+    variable.delete()
 
 
 @on_loop
@@ -153,6 +199,34 @@ FAMILIES: Final = (
             "plain": _write_blocking,
             "under a lock": partial(_write_blocking, locks=1),
             "in a grouped job": partial(_write_blocking, is_grouped=True),
+        },
+    ),
+    Family(
+        "write in a batch",
+        100,
+        {
+            "100 plain jobs": partial(_write_in_batch, size=100, is_grouped=False),
+            "100 grouped jobs": partial(_write_in_batch, size=100),
+            "1,000 grouped jobs": partial(_write_in_batch, size=1000),
+        },
+    ),
+    *(
+        Family(
+            f"job with one {call}",
+            1000,
+            {
+                "plain": partial(_write_in_jobs, is_grouped=False, is_update=call == "update"),
+                "grouped": partial(_write_in_jobs, is_grouped=True, is_update=call == "update"),
+            },
+        )
+        for call in ("set", "update")
+    ),
+    Family(
+        "dict of 100,000 keys",
+        10,
+        {
+            "set": partial(_set_large_dict, through_dask=False),
+            "set through Dask": partial(_set_large_dict, through_dask=True),
         },
     ),
     Family("update of a small record", 150, _updates(lines=2)),

@@ -110,6 +110,12 @@ async def _succeed(claim: aio.Claim[Any]) -> None:
     pass
 
 
+async def _read_identity(claim: aio.Claim[Any]) -> None:
+    assert claim.id
+    assert claim.enqueued_at
+    assert claim.key is None
+
+
 async def _fail(claim: aio.Claim[Any]) -> None:
     raise ValueError("the service is down")
 
@@ -125,7 +131,7 @@ async def _consume(turn: Turn, consumer: Consumer, jobs: Jobs, end: Handler = _s
     with turn.timed():
         await consumer(queue, handler, turn.count)
     assert len(values) == turn.count, len(values)
-    assert end is not _succeed or not await queue.unfinished()
+    assert end not in (_succeed, _read_identity) or not await queue.unfinished()
     await _drop(queue)
 
 
@@ -198,6 +204,40 @@ async def _per_group(
     await _drop(aio.Queue(f"{turn.name}-dead"))
 
 
+@on_loop
+async def _per_job(
+    turn: Turn, call: Callable[[aio.Queue[Any], aio.QueueItem[Any]], Awaitable[bool]], waiting: int = 0
+) -> None:
+    """Call once for each of some failed jobs, which have a key and a group each, behind other items."""
+    queue: aio.Queue[Any] = aio.Queue(turn.name, **RETRIED.options(turn.name))
+    await asyncio.gather(*(queue.put(VALUE, group=group, key=group) for group in range(turn.count)))
+    for _ in range(turn.count):
+        await (await queue.claim()).nack()
+    items = [item async for item in queue.items(delayed=True)]
+    assert len(items) == turn.count, len(items)
+    if waiting:
+        await RETRIED.fill(turn.name, turn.scaled(waiting))
+    with turn.timed():
+        for item in items:
+            assert await call(queue, item)
+    await queue.delete()
+    await _drop(aio.Queue(f"{turn.name}-dead"))
+
+
+@on_loop
+async def _requeue_small_group(turn: Turn, others: int = 0) -> None:
+    """Requeue the single dead letter of each of some groups, from behind other dead letters."""
+    queue: aio.Queue[Any] = aio.Queue(turn.name, **RETRIED.options(turn.name))
+    if others:
+        await RETRIED.fill(turn.name, turn.scaled(others))
+    await asyncio.gather(*(queue.put(VALUE, group=group) for group in range(turn.count)))
+    await _work(queue, lambda claim: claim.reject(), turn.count)
+    with turn.timed():
+        for group in range(turn.count):
+            assert await queue.requeue_dead_letters(group=group) == 1
+    await _drop(queue)
+
+
 def _endings(consumer: Consumer) -> dict[str, Callable[[Turn], None]]:
     last_delivery = Jobs(queue={"deliveries_max": 1})
     row = partial(_consume, consumer=consumer, jobs=RETRIED)
@@ -214,6 +254,12 @@ _GROUP_CALLS: Final[dict[str, Callable[[aio.Queue[Any], int], Awaitable[object]]
     "skip": lambda queue, group: queue.skip(group),
     "clear_group": lambda queue, group: queue.clear_group(group),
     "items(group=)": _first_item,
+}
+_JOB_CALLS: Final[dict[str, Callable[[aio.Queue[Any], aio.QueueItem[Any]], Awaitable[bool]]]] = {
+    "cancel(key=)": lambda queue, item: queue.cancel(key=item.key),
+    "cancel(id=)": lambda queue, item: queue.cancel(id=item.job_id),
+    "reschedule(id=)": lambda queue, item: queue.reschedule(600, id=item.job_id),
+    "skip(id=)": lambda queue, item: queue.skip(str(item.group), id=item.job_id),
 }
 _QUEUE_SIZES: Final = {
     "": {},
@@ -234,6 +280,7 @@ FAMILIES: Final = (
                 _consume, consumer=partial(_claim_many, is_atomic=False), jobs=PLAIN
             ),
             "blocking": partial(_consume_blocking, jobs=PLAIN),
+            "reads its id": partial(_consume, consumer=_prefetch, jobs=PLAIN, end=_read_identity),
         },
     ),
     Family(
@@ -243,7 +290,10 @@ FAMILIES: Final = (
             name: partial(_consume, consumer=_work, jobs=_KINDS[name])
             for name in ("plain", "production", "500 groups")
         }
-        | {"blocking, 50 threads": partial(_consume_blocking, jobs=PLAIN, threads=50)},
+        | {
+            "blocking, 50 threads": partial(_consume_blocking, jobs=PLAIN, threads=50),
+            "reads its id": partial(_consume, consumer=_work, jobs=PLAIN, end=_read_identity),
+        },
     ),
     Family("end of a prefetched job", 600, _endings(_prefetch)),
     Family("end of a job in work", 1000, _endings(_work)),
@@ -271,6 +321,19 @@ FAMILIES: Final = (
             name + size: partial(_per_group, call=call, **others)
             for name, call in _GROUP_CALLS.items()
             for size, others in _QUEUE_SIZES.items()
+        }
+        | {
+            "requeue": _requeue_small_group,
+            "requeue, beside 5,000 dead": partial(_requeue_small_group, others=5000),
+        },
+    ),
+    Family(
+        "call on one job",
+        10,
+        {
+            name + size: partial(_per_job, call=call, waiting=waiting)
+            for name, call in _JOB_CALLS.items()
+            for size, waiting in (("", 0), (", beside 20,000 items", 20_000))
         },
     ),
 )
