@@ -51,8 +51,10 @@ def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
     ]
 
 
-def saved(path: Path, day: int, *figures: Figure, systems: Sequence[str] = ("etcd 3.5", "redis 7")) -> Path:
-    about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": systems}
+def saved(
+    path: Path, day: int, *figures: Figure, systems: Sequence[str] = ("etcd 3.5", "redis 7"), **more: str
+) -> Path:
+    about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": systems, **more}
     report.save(figures, about | {"raftcoord": f"0.{day}", "measured_at": f"2030-01-0{day}T00:00:00"}, path)
     return path
 
@@ -93,6 +95,48 @@ def test_benchmark_failover_targets_apply_only_to_frozen_leader(
         for fault in failover.FAULTS
     ]
     assert [line.split()[:3] for line in targets.verdicts(figures)] == [[verdict, "leader", "frozen:"]]
+
+
+def rows_of(name: str, pages: Sequence[Path]) -> list[str]:
+    (part,) = (part[0] for part in page.PART.finditer(text_of(pages)) if part["name"] == name)
+    return [line.split(" | ")[0][2:] for line in part.splitlines() if line.startswith("| ")][1:]
+
+
+def test_benchmarks_page_shows_five_figures_per_zone_distance(tmp_path: Path, copies: list[Path]) -> None:
+    page.write([saved(tmp_path / "a", 1, *zones(times_etcd=2, median_ms=3))], copies)
+    titles = (
+        "256 B writes, 1 connection, median",
+        "256 B writes, 100 connections",
+        "linearizable reads, 100 connections",
+        "lock acquire and release, 1 client, median",
+        "longest write pause after SIGKILL of the leader",
+    )
+    assert rows_of("zones", copies) == [distance_title(ms, each) for ms in ROUND_TRIPS_MS for each in titles]
+
+
+def test_benchmarks_page_joins_subscribers_and_watchers(tmp_path: Path, copies: list[Path]) -> None:
+    etcd = {"etcd": Series(values=(2,))}
+    cases = [case for case in client_cases(read_bytes=1, watchers=9) if case.section != "large"]
+    figures = [
+        Figure(name=one.title, unit="ms", section=one.section, values=(1,), others=etcd) for one in cases
+    ]
+    page.write([saved(tmp_path / "a", 1, *figures)], copies)
+    assert rows_of("pubsub", copies) == [case.title for case in cases]
+
+
+def test_benchmarks_page_names_the_dask_release_of_each_table(tmp_path: Path, copies: list[Path]) -> None:
+    names = {
+        "calls": "Queue.put, client",
+        "contended": "add, once per task",
+        "topics": "64 kB, task to 1 task",
+    }
+    dask = {"Dask": Series(values=(2,))}
+    figures = [Figure(name=names[each], unit="/s", section=each, values=(1,), others=dask) for each in names]
+    page.write([saved(tmp_path / "a", 1, *figures, dask="2030.1", old_dask="2025.3")], copies)
+    source = "Measured on 2030-01-01 with 2 cores, ext4, Python 3.11, raftcoord 0.1, Dask"
+    assert rows_of("dask", copies) + rows_of("dask-topics", copies) == list(names.values())
+    for section, release in (("contended", "2030.1"), ("topics", "2025.3")):
+        assert f"{names[section]} | 1/s | 2/s | 0.50 (0.50–0.50) |\n\n{source} {release}." in text_of(copies)
 
 
 def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copies: list[Path]) -> None:
