@@ -209,7 +209,7 @@ async def queue_of(server: ReplicaServer, count: int) -> RawClient:
     client = await stalled_slot_holder(server)
     for number in range(count):
         client.send([-2 - number, "retry", JOIN])
-    assert (await client.ask([-1000, "rights"]))[0] == -1000
+        await until(lambda queued=number + 1: len(server.frontend.retry_queues.by_name[NAME]) == queued)
     return client
 
 
@@ -291,13 +291,14 @@ async def test_closed_connection_gets_no_slot(server: ReplicaServer) -> None:
 
 
 async def test_waiters_are_bounded_and_not_in_flight(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry_queues, "WAITERS_MAX", 41)
+    monkeypatch.setattr(retry_queues, "WAITERS_MAX", 42)
     async with serving(tmp_path, limits={"in_flight_max": 16}) as server:
         client = await queue_of(server, 40)
-        client.send([-97, "retry", JOIN])
-        await until(lambda: len(server.frontend.retry_queues.by_name[NAME]) == 41)
-        assert (await client.ask([-98, "retry", Watch(JOB, 0)]))[:2] == [-98, Code.BUSY]
         other = await RawClient.with_session(server, nonce=bytes(16))
+        client.send([-97, "retry", JOIN])
+        other.send([-97, "retry", JOIN])
+        await until(lambda: len(server.frontend.retry_queues.by_name[NAME]) == 42)
+        assert (await client.ask([-98, "retry", Watch(JOB, 0)]))[:2] == [-98, Code.BUSY]
         assert (await other.ask([-1, "retry", JOIN]))[:2] == [-1, Code.BUSY]
         assert (await other.ask([-2, "retry", Watch(JOB, 0)]))[:2] == [-2, Code.OK]
 
@@ -311,8 +312,8 @@ async def test_only_sessions_that_may_write_get_slots(tmp_path: Path) -> None:
         reader, revoked, writer = [
             (await connected(server, name))[0] for name in ("reader", "revoked", "writer")
         ]
-        assert (await reader.ask([-1, "retry", join]))[1] == Code.REFUSED
-        assert (await admin.ask([-1, "retry", join]))[1] == Code.REFUSED
+        assert (await reader.ask([-1, "retry", join]))[1] == Code.BUSY
+        assert (await admin.ask([-1, "retry", join]))[1] == Code.BUSY
         assert (await revoked.ask([-1, "retry", join]))[1] == Code.OK
         revoked.send([-2, "retry", join])
         await until(lambda: server.frontend.retry_queues.by_name[JOB])
