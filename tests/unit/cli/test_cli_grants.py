@@ -87,3 +87,22 @@ def test_cli_lock_keeps_waiting_across_session_loss() -> None:
     assert run_at(peer, ask, "sh", "-c", "exit 3") == 3
     assert len(peer.of(locks.Acquire)) == 2
     call(peer.__aexit__(None, None, None))
+
+
+def test_cli_lock_stops_its_command_early_if_the_session_is_not_renewed() -> None:
+    released: list[int] = []
+
+    def acquire(client: raftcoord.Client, *_: object) -> Grant:
+        async def miss_renewals() -> None:
+            session = client.aio.core.session
+            session.expires_at = client.aio.clock.now() + 1.5
+
+        client.run(miss_renewals())
+        return Grant({}, released.append)
+
+    peer = Peer()
+    call(peer.__aenter__())
+    with pytest.raises(CommandError, match="lock 'n' was lost"):
+        run_at(peer, acquire, "sleep", "1")
+    assert released == [], "a stopped command's status must not acknowledge a claim"
+    call(peer.__aexit__(None, None, None))
