@@ -74,6 +74,8 @@ def test_http_announce_never_overwrites_value_of_another_client(gateway, name, i
     Variable(name).set("mine", ephemeral=is_ephemeral)
     lease = gateway.ok("lock/acquire", {"name": name, **LONG})["lease"]
     assert gateway.post("election/announce", {"lease": lease, "value": 1}).error == (409, "conflict", "no")
+    if not is_ephemeral:
+        assert gateway.post("election/leader", {"name": name}).error[:2] == (409, "conflict")
     gateway.ok("lease/renew", {"lease": lease})
     gateway.ok("lease/release", {"lease": lease})
     assert Variable(name).get() == "mine"

@@ -25,7 +25,7 @@ from raftcoord.objects.lock.announcement import leader_value
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variable
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, Conflict
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value
 
@@ -65,16 +65,21 @@ class LockHolders(Call):
 class ElectionLeader(LockHolders):
     """Return an election's leader.
 
-    To follow changes of the leader, use `variable/watch` with the election's name.
+    To follow changes of the leader, use `variable/watch` with the election's name. Fails with `conflict` if
+    that variable is used for something else.
     """
 
     path, returns = "election/leader", responses.Leader
+    conflicts = ("conflict",)
     example: ClassVar = {"name": "scheduler"}
 
     def result(self, payload: Any) -> Struct:
         entry = store.find_entry("locks", payload)
         holder = entry.holders[0][1] if entry is not None and entry.holders else None
-        return responses.Leader(holder, json_value(leader_value(payload)))
+        try:
+            return responses.Leader(holder, json_value(leader_value(payload)))
+        except Conflict as error:
+            raise ApiError("conflict", str(error)) from None
 
 
 class ElectionAnnounce(Call):

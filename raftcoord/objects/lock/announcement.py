@@ -15,7 +15,7 @@ If the variable still belongs to another session, a new leader first waits brief
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftcoord.client.background import BACKOFF_MAX_S, RETRYABLE_ERRORS, BackgroundRetry, restarts
@@ -36,14 +36,28 @@ logger = get_logger(__name__)
 PREDECESSOR_GRACE_S: Final = 1.0  # how long to wait for the previous leader to delete its value
 
 
-def leader_value(entries: Sequence[Sequence[Any]]) -> bytes | None:
-    """Return the packed result of `Election.leader`, given the `Find` response for the election's name."""
+def leader_value(
+    entries: Sequence[Sequence[Any]], own: Mapping[int, Announcement] = frozendict()
+) -> bytes | None:
+    """Return the packed result of `Election.leader`, given the `Find` response for the election's name.
+
+    Args:
+        own: the caller's announcements, by fencing token. A leader knows its value even if it is unpublished.
+
+    Raises:
+        Conflict: the variable is used for something else, so the leader's value is unknown.
+    """
     lock, announced = (find_entry(kind, entries) for kind in ("locks", "variables"))
     if lock is None or announced is None or not lock.holders:
         return None
     leader, name = lock.holders[0]
     if not announced.holders:
-        return pack_value(name)
+        if lock.revision in own:
+            return own[lock.revision].value
+        raise Conflict(
+            "the leader cannot publish its value, because the variable with the election's name is used for "
+            "something else: rename one of them, or ask for the lock's holder"
+        )
     if announced.holders[0][0] != leader:
         return None
     return pack_value(name) if announced.value == pack_value(None) else announced.value
@@ -63,6 +77,7 @@ class Announcement:
         self._hold = hold
         self._has_value = has_value
         self._client, self._key = election._client, election._key
+        self.value = value
         self._set = Set(self._key, value, ephemeral=True)
         self._attempt: asyncio.Task[int] | None = None
         self._awaits_predecessor = True
@@ -165,7 +180,7 @@ class Announcement:
 
     def _is_own(self, entry: Entry) -> bool:
         """Whether this session has published the same value, as it has if `_announce` restarted too late."""
-        return self._hold.session.id in dict(entry.holders) and entry.value == self._set.value
+        return self._hold.session.id in dict(entry.holders) and entry.value == self.value
 
     async def _is_schedule_marker(self, entry: Entry) -> bool:
         """Whether the variable holds only the last run time of a schedule that the cluster tracks itself."""
