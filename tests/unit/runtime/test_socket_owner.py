@@ -1,5 +1,6 @@
 """Finding the user behind a loopback connection. An application's local cluster admits only its owner."""
 
+import io
 import os
 import socket
 import sys
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftcoord import LocalCluster, LocalClusterError
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime, socket_owner
 from raftcoord.runtime.socket_owner import CLOSED, peer_uid, process_owner_uids
@@ -109,3 +111,30 @@ async def test_local_cluster_admits_only_owning_user(
                 assert answer[2:] == [Code.UNAUTHENTICATED, OWNED_BY_ANOTHER_USER]
     finally:
         await server.stop()
+
+
+@on_linux
+@pytest.mark.parametrize(
+    ("uid", "uid_map", "is_unmapped"),
+    [
+        (65534, "", True),
+        (65534, "65534 0 1\n", True),
+        (65534, "0 0 4294967295\n", False),
+        (0, "0 7 1\n", False),
+    ],
+)
+def test_unmapped_uid_owns_no_socket_and_starts_no_open_cluster(
+    monkeypatch: pytest.MonkeyPatch, uid: int, uid_map: str, is_unmapped: bool
+) -> None:
+    contents = {"/proc/sys/kernel/overflowuid": "65534\n", "/proc/self/uid_map": uid_map}
+    monkeypatch.setattr(
+        socket_owner, "open", lambda path, encoding: io.StringIO(contents[path]), raising=False
+    )
+    monkeypatch.setattr(socket_owner, "_select_lookup", lambda: None)
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    assert peer_uid(("127.0.0.1", 1), ("127.0.0.1", 2)) == (CLOSED if is_unmapped else None)
+    if is_unmapped:
+        with pytest.raises(
+            LocalClusterError, match=r"require a token with `raftcoord up --host 127\.0\.0\.1`"
+        ):
+            LocalCluster(1)
