@@ -12,6 +12,7 @@ import pytest
 
 from raftcoord.cli import stdin_lines
 from raftcoord.cli.stdin_lines import put_lines, read_text
+from raftcoord.cli.values import parse_value
 from raftcoord.protocol.errors import CallTimeout, ValueTooLarge
 
 Feed = Callable[[bytes], None]
@@ -252,3 +253,30 @@ def test_stdin_with_json_refuses_other_text(feed: Feed, bad: bytes) -> None:
     feed(b"1\n" + bad + b"\n")
     with pytest.raises(click.UsageError, match="not valid JSON at line 2"):
         values_of(raw=False)
+
+
+@pytest.mark.parametrize("raw", [None, False])
+@pytest.mark.parametrize(
+    "text",
+    ['["a.jpg",\n "b.jpg"]', '["a"\r\n,"b"\r\n]', "  [1, 2,\n\n 3]", "[[1, 2],\n [3]]", '[null, {"a":\n1}]'],
+)
+def test_stdin_array_wrapped_over_lines_is_one_value(feed: Feed, text: str, raw: bool | None) -> None:
+    feed(f"{text}\n{text}\n".encode())
+    assert values_of(raw=raw) == [json.loads(text)] * 2
+
+
+@pytest.mark.parametrize(
+    "text", ['["a",\n"b"', '["a",\n"b",]', '["a", 4,]', '["a",\nb]', '// files\n["a",\n"b"]']
+)
+def test_broken_wrapped_array_is_refused(feed: Feed, text: str) -> None:
+    feed(text.encode())
+    with pytest.raises(click.UsageError, match="--raw"):
+        values_of()
+    with pytest.raises(click.UsageError, match="--raw"):
+        parse_value(text, raw=None)
+
+
+def test_stdin_text_with_an_open_bracket_stays_text(feed: Feed) -> None:
+    lines = ["[INFO up", "[1, 2) is a range", "[2027-01-09 12:00 started", '["unclosed']
+    feed("\n".join(lines).encode())
+    assert values_of() == lines
