@@ -15,7 +15,7 @@ from raftcoord.backup.restore import format_utc_time
 from raftcoord.cli.backup_copy import FULL, Copier, NonEmpty, Report
 from raftcoord.cli.backup_export import EXPORTERS
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import address_option, connected_client, given_commands, root_option
+from raftcoord.cli.options import ObjectName, address_option, connected_client, given_commands, root_option
 from raftcoord.cli.output import echo, echo_best_effort, printed_name
 from raftcoord.client.addresses import namespace_from_environment
 from raftcoord.console.texts import count_text
@@ -38,7 +38,7 @@ Examples:
   raftcoord copy-from store.backup --jsonl > store.jsonl""",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
-@click.argument("name", default="")
+@click.argument("name", type=ObjectName(), default="")
 @click.option("--prefix", default="", help="Copy the objects with this name prefix, such as billing/.")
 @click.option("--namespace", help="Copy this namespace, or select the NAME or --prefix within it.")
 @click.option(

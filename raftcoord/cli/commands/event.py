@@ -4,7 +4,7 @@ import click
 
 from raftcoord import CallTimeout, Event, NoAnswer, aio
 from raftcoord.cli.exits import CommandError, Exit
-from raftcoord.cli.options import Duration, address_option, connected_client
+from raftcoord.cli.options import Duration, ObjectName, address_option, connected_client
 from raftcoord.cli.output import echo
 from raftcoord.objects.event.handle import wait_or_raise
 
@@ -15,7 +15,7 @@ def event() -> None:
 
 
 @event.command("set", epilog="\b\nExample:\n  raftcoord event set ready")
-@click.argument("name")
+@click.argument("name", type=ObjectName())
 @address_option
 def set_(name: str) -> None:
     """Set an event, waking all waiters."""
@@ -24,7 +24,7 @@ def set_(name: str) -> None:
 
 
 @event.command("clear", epilog="\b\nExample:\n  raftcoord event clear ready")
-@click.argument("name")
+@click.argument("name", type=ObjectName())
 @address_option
 def clear(name: str) -> None:
     """Clear an event."""
@@ -33,7 +33,7 @@ def clear(name: str) -> None:
 
 
 @event.command("wait", epilog="\b\nExample:\n  raftcoord event wait ready --timeout 1m && ./start.sh")
-@click.argument("name")
+@click.argument("name", type=ObjectName())
 @click.option("--timeout", type=Duration(), help="Maximum time to wait.  [default: no limit]")
 @address_option
 def wait(name: str, timeout: float | None) -> None:
@@ -49,7 +49,7 @@ def wait(name: str, timeout: float | None) -> None:
 
 
 @event.command("status", epilog="\b\nExample:\n  raftcoord event status ready")
-@click.argument("name")
+@click.argument("name", type=ObjectName())
 @address_option
 def status(name: str) -> int:
     """Print `set` or `clear`. Exits with 1 if the event is clear."""

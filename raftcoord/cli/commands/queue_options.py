@@ -13,6 +13,7 @@ from raftcoord.cli.options import (
     CountLimit,
     Duration,
     DurationLimit,
+    ObjectName,
     combine_options,
 )
 from raftcoord.objects.queue.options import DELIVERIES_MAX
@@ -52,6 +53,7 @@ retry_options: Final = combine_options(  # the queue's policy for failed deliver
     click.option(
         "--dead-letters",
         metavar="QUEUE",
+        type=ObjectName(),
         help="Dead-letter queue for items that reach --max-deliveries, or are rejected or skipped. If "
         "omitted, the queue keeps its setting.",
     ),
