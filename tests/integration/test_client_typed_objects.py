@@ -142,3 +142,13 @@ def test_asyncio_transaction_decodes_typed_variable(cluster: LocalCluster) -> No
             assert [await client.transact(function) for _ in range(2)] == ["none", "a"]
 
     asyncio.run(asyncio.wait_for(run(), 60))
+
+
+@pytest.mark.usefixtures("client")
+def test_pickling_a_claim_or_a_batch_says_what_to_pass_instead() -> None:
+    jobs = raftcoord.Queue[int]("pickled-claims")
+    jobs.put_many([1, 2])
+    with jobs.claim() as claim, jobs.claim_many(1) as batch:
+        for argument in (claim, batch):
+            with pytest.raises(TypeError, match=r"pass `claim\.value`"):
+                pickle.dumps(argument)

@@ -100,6 +100,7 @@ def unpack_all(unpack: Callable[[bytes], T], blobs: Iterable[bytes]) -> list[T]:
     except RaftcoordError as error:
         wrong_type = error if isinstance(error, WrongType) else WrongType(str(error))
         wrong_type.value = [plain_or_packed(blob) for blob in blobs]
+        wrong_type.add_note("What was dequeued is in this error's `value`. `claim` would keep it queued.")
         raise wrong_type from error.__cause__
 
 

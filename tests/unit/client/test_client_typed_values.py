@@ -237,6 +237,7 @@ def test_reading_mismatched_value_raises_wrong_type_carrying_value() -> None:
     with pytest.raises(WrongType) as info:
         unpack_all(unpack, map(pack_value, (1, "two", 3)))
     assert info.value.value == [1, "two", 3]
+    assert "dequeued is in this error's `value`" in info.value.__notes__[0]
 
 
 @dataclass
