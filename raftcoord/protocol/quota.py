@@ -113,7 +113,7 @@ def check_prefix(prefix: str) -> str:
     segment = prefix.partition("/")[0]
     if prefix != f"{segment}/":
         raise ValueError(
-            f"invalid quota prefix {prefix!r}: use a namespace or the first segment of a name, with its "
+            f"invalid quota prefix {prefix!r:.100}: use a namespace or the first segment of a name, with its "
             f"slash, such as {(segment.rstrip('*') or 'jobs') + '/'!r}"
         )
     return prefix

@@ -20,7 +20,7 @@ _SHORT_ESCAPES: Final = {"\b": "\\b", "\t": "\\t", "\n": "\\n", "\f": "\\f", "\r
 # The token name may have any length, and spaces or line breaks may split the secret.
 _TOKEN: Final = re.compile(r"raftcoord_[\w.-]*(?:[^\w]+[a-z2-7]{16,}[\w.-]*)*", re.IGNORECASE | re.ASCII)
 _BARE_SECRET: Final = re.compile(
-    r"(?=[a-z]*[2-7])[a-z2-7]{40,}", re.IGNORECASE | re.ASCII
+    r"(?<![a-z2-7])(?=[a-z]*[2-7])[a-z2-7]{40,}", re.IGNORECASE | re.ASCII
 )  # a secret without the token's prefix
 _SECRET: Final = re.compile(r"[a-z2-7]{16}", re.IGNORECASE | re.ASCII)
 

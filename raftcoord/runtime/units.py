@@ -76,7 +76,7 @@ def _parse_choice(choices: tuple[str, ...], text: str) -> str:
     word = text.strip().lower()
     word = _ALIASES.get(word, word)
     if word not in choices:
-        raise ValueError(f"{text!r} is not valid; use {', '.join(choices[:-1])} or {choices[-1]}")
+        raise ValueError(f"{text!r:.100} is not valid; use {', '.join(choices[:-1])} or {choices[-1]}")
     return word
 
 
@@ -84,11 +84,11 @@ def _parse_number(name: str, base_type: Any, text: str) -> Any:
     unit, units, meaning = next((_UNITS[part] for part in name.split("_") if part in _UNITS), _COUNT)
     parts = split_quantity(text, units, unit)
     if not parts or not all(_SETTING_NUMBER.fullmatch(digits) for digits, _ in parts):
-        raise ValueError(f"{text!r} is not {meaning}")
+        raise ValueError(f"{text!r:.100} is not {meaning}")
     number = sum(Decimal(digits) * Decimal(str(factor)) for digits, factor in parts) / Decimal(str(unit))
     if base_type is float:
         return float(number)
     # "1.2 GiB" is rounded up to whole bytes: never to 0, which can mean no limit.
     if number != int(number) and not (units is _SIZES and parts[-1][1] > 1):
-        raise ValueError(f"{text!r} is not a whole number")
+        raise ValueError(f"{text!r:.100} is not a whole number")
     return math.ceil(number)

@@ -24,7 +24,7 @@ def expand_ranges(text: str) -> Iterator[str]:
     ranges = [(int(first), int(last), len(first)) for first, last in _RANGE.findall(text)]
     counts = {last - first + 1 for first, last, _ in ranges} or {1}
     if len(counts) > 1 or not 0 < max(counts) <= RANGE_MAX:
-        raise ValueError(f"{text!r} has an invalid range; write {{1..3}} for the numbers 1, 2 and 3")
+        raise ValueError(f"{text!r:.100} has an invalid range; write {{1..3}} for the numbers 1, 2 and 3")
     for step in range(max(counts)):
         numbers = iter([f"{first + step:0{width}d}" for first, _, width in ranges])
         yield _RANGE.sub(lambda _, numbers=numbers: next(numbers), text)  # type: ignore[misc]
@@ -43,7 +43,7 @@ def parse_peers(parts: Iterable[str]) -> dict[str, str]:
             if not equals:
                 name, address = _short_hostname(each), each
             if not name or not address:
-                raise ValueError(f"{each!r} is not NAME=HOST:PORT")
+                raise ValueError(f"{each!r:.100} is not NAME=HOST:PORT")
             if name in peers:
                 raise ValueError(f"{name!r} occurs twice")
             peers[name] = address
