@@ -16,8 +16,9 @@ import hashlib
 import hmac
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
+
+import msgspec
 
 from raftcoord.protocol.sanitize import redact_tokens
 
@@ -52,12 +53,22 @@ def is_principal(name: str) -> bool:
     return name == SECRET_PRINCIPAL or _NAME.fullmatch(name) is not None
 
 
-@dataclass(frozen=True, slots=True)
-class Token:
+class SecretRecord(msgspec.Struct, frozen=True):
+    """A record that may hold a secret. Its repr omits every field except `name`."""
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:  # msgspec's would show every field in Rich's tracebacks
+        return [(field, getattr(self, field)) for field in self.__struct_fields__ if field == "name"]
+
+    def __repr__(self) -> str:
+        fields = "".join(f"{field}={value!r}" for field, value in self.__rich_repr__())
+        return f"{type(self).__name__}({fields})"
+
+
+class Token(SecretRecord, frozen=True):
     """An access token. Use `parse` to create one from its text form."""
 
     name: str
-    secret: bytes = field(repr=False)
+    secret: bytes
 
     def __post_init__(self) -> None:
         check_token_name(self.name)

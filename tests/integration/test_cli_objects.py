@@ -376,10 +376,13 @@ def test_cli_status_lists_replicas_and_exit_code_reflects_health(
 
 
 @pytest.mark.parametrize("missing", ["click", "rich"])
-def test_cli_without_extra_prints_install_command(missing: str) -> None:
+def test_cli_without_extra_prints_install_command(missing: str, cluster: LocalCluster) -> None:
     script = f"import sys; sys.modules[{missing!r}] = None; from raftcoord.cli import main; main()"
     failed = subprocess.run(
-        [sys.executable, "-c", script, "status"], capture_output=True, text=True, check=False
+        [sys.executable, "-c", script, "status", "--address", cluster.address],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert failed.returncode == 2
     assert failed.stderr == (

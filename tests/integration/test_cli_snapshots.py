@@ -10,9 +10,11 @@ a method of `Scene` that changes the cluster. Standard error is marked with `2>`
 
 import difflib
 import math
+import os
 import re
 import shlex
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -25,10 +27,11 @@ import click
 import pytest
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue, RaftcoordError, RWLock, Semaphore, Variable
+from raftcoord.cli import _may_import_lazily
 from raftcoord.cli.app import cli
 from raftcoord.client.process import default_name
 from raftcoord.protocol.sessions import Origin
-from tests.integration.processes import Run
+from tests.integration.processes import Result, Run
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +46,17 @@ OPERATORS = (*OBSERVERS, "init", "member", "verify", "upgrade", "backup", "token
 SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 64 * 1024 * 1024}}
 # Whether `top` finds a client busy enough to list depends on the machine's speed.
 LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
+# Like `raftcoord`, but exits with 99 if it starts a process. The first argument fakes a terminal.
+LAZY_COMMAND = """
+import os, sys
+from raftcoord.cli import main
+
+is_terminal = sys.argv.pop(1) == "True"
+sys.stdout.isatty = lambda: is_terminal
+STARTS = {"os.fork", "os.posix_spawn", "os.exec", "os.system", "subprocess.Popen"}
+sys.addaudithook(lambda event, _: event in STARTS and os._exit(99))
+main()
+"""
 MASKS = [
     (r"(?<= ago on )\S+@\S+:\d+-[0-9a-f]{8}", "client-ID"),
     (r"^(queue +)(?:[\d.]+ KiB|\d+)(?=  jobs )", r"\1SIZE"),  # a failure record has the host name and pid
@@ -201,25 +215,57 @@ def mask(line: str) -> str:
     return line
 
 
-def test_cli_output_matches_golden_file(
-    raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite: bool
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("raftcoord.cli.commands.queue._PROGRESS_S", math.inf)  # only a slow run reports it
-    expected, printed = SNAPSHOT.read_text("utf-8"), ""
+def run_script(run: Run, directory: Path, patch: pytest.MonkeyPatch) -> str:
+    """Run the commands of the golden file, and return the file with their output."""
+    patch.chdir(directory)
+    patch.setattr("raftcoord.cli.commands.queue._PROGRESS_S", math.inf)  # only a slow run reports it
+    printed = ""
     with ExitStack() as stack:
-        scene = Scene(stack, tmp_path, raftcoord, monkeypatch)
-        for line in re.findall(r"^(?:[#!] |(?:tty)?\$ ).*", expected, re.MULTILINE):
+        scene = Scene(stack, directory, run, patch)
+        for line in re.findall(r"^(?:[#!] |(?:tty)?\$ ).*", SNAPSHOT.read_text("utf-8"), re.MULTILINE):
             printed += f"\n{line}\n" if line[0] == "#" and printed else f"{line}\n"
             if line[0] == "!":
                 getattr(scene, line[2:].replace(" ", "_"))()
             elif line[0] != "#":
                 printed += scene.output_of(line)
+    return printed
+
+
+def diff_from_golden_file(printed: str) -> str:
+    expected = SNAPSHOT.read_text("utf-8")
+    return "\n".join(difflib.unified_diff(expected.splitlines(), printed.splitlines(), lineterm=""))
+
+
+def test_cli_output_matches_golden_file(
+    raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite: bool
+) -> None:
+    printed = run_script(raftcoord, tmp_path, monkeypatch)
     if rewrite:
         SNAPSHOT.write_text(printed, "utf-8")
     else:
-        diff = "\n".join(difflib.unified_diff(expected.splitlines(), printed.splitlines(), lineterm=""))
+        diff = diff_from_golden_file(printed)
         assert not diff, f"if this change is intended, run the test with --rewrite:\n{diff}"
+
+
+def test_cli_output_is_the_same_with_lazy_imports(
+    raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a new process shows that a command does not rely on the side effect of an import."""
+    seen: set[tuple[str, ...]] = set()  # one process for each command is slow enough
+
+    def run(*arguments: Any, address: str) -> Result:
+        if arguments[:2] in seen or not _may_import_lazily(list(arguments)):
+            return raftcoord(*arguments, address=address)
+        seen.add(arguments[:2])
+        command = [sys.executable, "-c", LAZY_COMMAND, str(sys.stdout.isatty()), *arguments]
+        environment = {**os.environ, "RAFTCOORD_ADDRESS": address, "TMPDIR": str(tmp_path)}
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, check=False
+        )
+        return Result(done.returncode, done.stdout, done.stderr)
+
+    diff = diff_from_golden_file(run_script(run, tmp_path, monkeypatch))
+    assert not diff, diff
 
 
 def command_paths(group: click.Group) -> Iterator[str]:

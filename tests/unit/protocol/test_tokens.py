@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord.machine.tokens import SealedKey
+from raftcoord.protocol.authentication import ClientAuthExchange, Credential, ReplicaAuthExchange
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Sealer, Token, check_token_name
 from raftcoord.server.auth.keyring import Keyring
@@ -33,6 +34,19 @@ def test_mistyped_token_is_rejected_without_echoing_secret() -> None:
         with pytest.raises(ValueError, match=r"^invalid token: it (must start with|is mistyped)") as caught:
             Token.parse(each)
         assert text[-56:-20] not in str(caught.value)
+
+
+def test_secret_records_show_only_their_name_to_repr_and_rich() -> None:
+    credential = Credential("web", SECRET, (SECRET,))
+    records = {
+        "Token(name='web_1.front-end')": TOKEN,
+        "Credential(name='web')": credential,
+        "ClientAuthExchange()": ClientAuthExchange(credential, b"", b""),
+        "ReplicaAuthExchange(name='web')": ReplicaAuthExchange("web", (SECRET,), b"", b"", b""),
+    }
+    pretty = pytest.importorskip("rich.pretty")
+    for shown, record in records.items():
+        assert repr(record) == pretty.pretty_repr(record) == shown
 
 
 def test_token_secret_is_hidden_from_repr_and_pickle() -> None:
