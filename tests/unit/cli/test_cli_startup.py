@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import click
@@ -15,7 +16,7 @@ import pytest
 from raftcoord import Client, LocalCluster, Variable
 from raftcoord.cli import _may_import_lazily
 from raftcoord.cli.app import cli
-from raftcoord.cli.exits import Exit
+from raftcoord.cli.exits import Exit, report_error
 from raftcoord.protocol.sanitize import CONTROL_CHARS
 
 # Runs a command, and describes the process when the command has finished.
@@ -47,9 +48,9 @@ OWN_MODULES_MAX = 135  # eager imports load about 160
 STARTS_PROCESSES = re.compile(r"guarded_command|subprocess|local_cluster|os\.fork|os\.exec|import_module")
 
 
-def probe(directory: os.PathLike[str], *arguments: str) -> Any:
+def probe(directory: Path, *arguments: str) -> Any:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
-    environment["TMPDIR"] = os.fspath(directory)
+    environment["TMPDIR"] = str(directory)
     output = subprocess.check_output([sys.executable, "-c", PROBE, *arguments], env=environment)
     return json.loads(output.splitlines()[-1])
 
@@ -89,13 +90,13 @@ def test_variable_get_defines_only_one_dataclass(variable_get: Any) -> None:
     assert variable_get["dataclasses"] == ["Endpoint"]  # a Struct cannot omit fields from comparisons
 
 
-def test_looking_for_a_local_cluster_imports_no_server(tmp_path: os.PathLike[str]) -> None:
+def test_looking_for_a_local_cluster_imports_no_server(tmp_path: Path) -> None:
     report = probe(tmp_path, "variable", "get", "answer")
     assert report["code"] == Exit.UNREACHABLE
     assert not UNUSED.intersection(report["modules"])
 
 
-def test_help_loads_every_command_but_no_client(tmp_path: os.PathLike[str]) -> None:
+def test_help_loads_every_command_but_no_client(tmp_path: Path) -> None:
     report = probe(tmp_path, "--help")
     assert report["code"] == Exit.OK
     assert not {"raftcoord.client.core", "rich", "cryptography"}.intersection(report["modules"])
@@ -107,7 +108,7 @@ def test_short_command_ends_before_the_first_garbage_collection(variable_get: An
 
 
 def test_command_that_forks_imports_eagerly_with_the_garbage_collector_paused(
-    tmp_path: os.PathLike[str],
+    tmp_path: Path,
 ) -> None:
     report = probe(tmp_path, "lock", "--help")
     assert report["imports"] == "normal"
@@ -156,3 +157,15 @@ def test_printable_text_needs_no_escaping() -> None:
     controls = CONTROL_CHARS.findall("".join(map(chr, range(sys.maxunicode + 1))))
     assert "\x1b" in controls
     assert not any(map(str.isprintable, controls))
+
+
+def test_ctrl_c_during_nested_lazy_imports_prints_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "interrupted_import.py").write_text("lazy from inner_import import name\nname")
+    (tmp_path / "inner_import.py").write_text("raise KeyboardInterrupt")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(KeyboardInterrupt) as caught:
+        exec("lazy from interrupted_import import name\nname", {"__name__": "command"})
+    assert report_error(caught.value) == Exit.INTERRUPTED
+    assert capsys.readouterr().err == ""
