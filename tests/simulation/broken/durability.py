@@ -29,6 +29,17 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
 
 @variant
+def idle_follower_responds_before_fsync() -> Iterator[None]:
+    """A follower with nothing to apply responds without a turn, even if it has entries to sync."""
+
+    def broken(engine: Any) -> bool:
+        return bool(engine._journal.applied_index == engine._journal.commit_index)
+
+    with patched(RaftEngine, _can_respond_without_turn=broken):
+        yield
+
+
+@variant
 def count_own_copy_before_fsync() -> Iterator[None]:
     """The leader counts its own copy of an entry at once, but syncs only on every 16th turn."""
     begin_turn, sync, turns = RaftEngine.begin_turn, RaftEngine._sync, itertools.count()

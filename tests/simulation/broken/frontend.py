@@ -83,6 +83,19 @@ def reads_join_in_flight_round() -> Iterator[None]:
 
 
 @variant
+def first_responders_confirm_later_rounds() -> Iterator[None]:
+    """A round that asks only the first responders counts their responses to the round that chose them."""
+    request = Replication.request_read_round
+
+    def broken(self: Any) -> int:
+        number = request(self)
+        return int(self.first_responders._first_number) if self._omitted else number
+
+    with patched(Replication, request_read_round=broken):
+        yield
+
+
+@variant
 def reads_join_in_flight_read_index() -> Iterator[None]:
     """On a follower, a ReadIndex response also confirms the reads of later requests."""
 
