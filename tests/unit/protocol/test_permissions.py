@@ -64,6 +64,19 @@ def test_permission_check_matches_table_for_every_operation(
         assert PERMISSIONS[rights].union(more).missing_permission(operation) != missing
 
 
+@pytest.mark.parametrize("operation", [operation for operation, _ in NEEDED], ids=repr)
+def test_cached_permission_check_agrees_with_required_permissions(operation: Operation[Any]) -> None:
+    for granted in [*PERMISSIONS.values()] * 2:  # the second pass reads the cache
+        missing = (needed for needed in required_permissions(operation) if not granted.permits(needed))
+        assert granted.missing_permission(operation) == next(missing, None)
+
+
+def test_cached_permission_check_follows_a_revocation() -> None:
+    granted, operation = Permissions(writes=("a/",)), variable.Set(A, b"v")
+    assert granted.missing_permission(operation) is None
+    assert granted.without(granted).missing_permission(operation) is not None
+
+
 def test_operation_class_without_declared_permission_raises_type_error() -> None:
     with pytest.raises(TypeError, match="Forgotten must declare its required permission: set `needs`"):
 
