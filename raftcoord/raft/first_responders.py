@@ -55,7 +55,7 @@ class FirstResponders:
             self._losers, self.places_left = set(followers), (voter_count + 1) // 2
             self._first_number, self._started_at, self._ends_at = number, now, now + RACE_S
             return ()
-        if self.places_left:
+        if self.places_left or not self._losers:
             return ()
         self._latest_number = number
         self._timer.arm(self._started_at + RACE_S)

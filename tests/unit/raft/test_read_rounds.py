@@ -235,3 +235,9 @@ class TestIdleFollower:
             wait(cluster, cluster["C"].engine.config.heartbeat_ms / 1000 + 0.001)
             cluster.deliver_all()
             assert turns.call_count == count
+
+
+@pytest.mark.parametrize(("voters", "winners"), [("A", ""), ("AB", "B")])
+def test_no_timer_is_set_if_a_quorum_needs_every_replica(cluster: World) -> None:
+    cluster["A"].read()
+    assert cluster["A"].engine._replication.first_responders._timer._handle is None
