@@ -10,12 +10,24 @@ from collections.abc import Iterator
 
 from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.browser import Browser
+from tests.support.gated_cluster import GatedCluster
 
 
 @contextlib.contextmanager
-def ui_process(cluster: LocalCluster) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def ui_process(
+    cluster: LocalCluster | GatedCluster, *options: str
+) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run `raftcoord ui`, and yield its process and the URL that it prints."""
-    command = [sys.executable, "-m", "raftcoord.cli", "--address", cluster.address, "ui", "--no-browser"]
+    command = [
+        sys.executable,
+        "-m",
+        "raftcoord.cli",
+        "--address",
+        cluster.address,
+        *options,
+        "ui",
+        "--no-browser",
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

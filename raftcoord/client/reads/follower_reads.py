@@ -91,12 +91,14 @@ class FollowerReads:
         replicas: KnownReplicas,
         resolver: Resolver,
         token: TokenSource,
+        client_name: str,
         runtime: Runtime,
         leader: Callable[[], object],
     ) -> None:
         self._replicas = replicas
         self._resolver = resolver
         self._token = token
+        self._client_name = client_name
         self._timeouts = ConnectTimeouts()
         self._runtime = runtime
         self._leader = leader
@@ -417,7 +419,9 @@ class FollowerReads:
         """Connect to `endpoint`. Return the replica, its rejection code, or None without a valid response."""
         if self._replicas.is_foreign(endpoint.port):
             return None
-        options = {"cluster": self._replicas.cluster} if self._replicas.cluster else {}
+        options = {"name": self._client_name}
+        if self._replicas.cluster:
+            options["cluster"] = self._replicas.cluster
         response = await try_handshake(
             self._timeouts, self._runtime, endpoint, "observer", options, self._token
         )

@@ -1,7 +1,7 @@
 // The Access view: tokens and recently denied requests.
 
-import { badge, command, empty, find, listed, show, written } from "./dom.js";
-import { percent } from "./format.js";
+import { badge, command, empty, find, listed, note, show, written } from "./dom.js";
+import { number, percent } from "./format.js";
 import { get, poller, showFailure } from "./polling.js";
 import { isShown } from "./route.js";
 import { filtered, numeric, sortable } from "./table.js";
@@ -36,9 +36,10 @@ poller(
     refusal = seen.refusal;
     showTokens({ rows: seen.tokens, refusal });
     find("#access .denials").hidden = Boolean(refusal);
-    show(find("#denials"), seen.refusals, (rows) =>
+    show(find("#denials"), [seen.refusals, seen.refusal_count], ([rows, count]) => [
       rows.length ? denialTable(rows) : empty("No denied requests", "Each denial appears here with the permission that it lacked."),
-    );
+      count > rows.length && note(`Showing the latest ${rows.length} of ${number(count)}.`),
+    ]);
   },
   showFailure(find("#access .content")),
 );

@@ -10,7 +10,7 @@ import { showDisconnected, showOverview, showStale } from "./overview.js";
 import { get, poller, refresh } from "./polling.js";
 import { route } from "./route.js";
 import { showSchedules } from "./schedules.js";
-import "./search.js";
+import { showSearch } from "./search.js";
 import { showTopics } from "./topics.js";
 import "./usage.js";
 import { showPrefix } from "./variables.js";
@@ -46,6 +46,7 @@ function follow() {
   for (const section of sections) section.hidden = section.id !== view;
   for (const link of document.querySelectorAll("header nav a")) link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
   if (view === "variables") showPrefix();
+  if (view === "search") showSearch();
   followObject();
   draw();
   refresh();

@@ -39,6 +39,12 @@ export const listed = (texts, count = texts.length) => [
 export const clientName = (client) => client.name || `session ${client.session}`;
 export const clientsOf = (clients, count) => listed(clients.map(clientName), count);
 
+/** List an object's holders, and count those beyond `shown`. */
+export const holdersOf = (row, shown = 10) => [
+  clientsOf(row.holders.slice(0, shown), row.holders.length),
+  row.has_unlisted_holders && quiet(" and possibly others"),
+];
+
 export function command(text) {
   const copy = make("button", { type: "button", "data-focus": `copy ${text}` }, "Copy");
   copy.addEventListener("click", async () => {
@@ -82,6 +88,14 @@ export function confirmed(title, text, action, { field = "", value = "", decline
   });
 }
 
+addEventListener("hashchange", () => find("#confirm[open]")?.oncancel()); // it belongs to the page that was left
+
+const expanded = new Set(); // the ids of open details, which follow a job from one list to another
+addEventListener("click", ({ target }) => {
+  const details = target.closest("summary")?.parentElement;
+  if (details) expanded[details.open ? "delete" : "add"](details.dataset.id);
+});
+
 const shown = new WeakMap(); // the data last rendered in each element, to skip unchanged renders
 let pressed = null; // replacing the element under a pressed mouse button would swallow the click
 addEventListener("pointerdown", (event) => (pressed = event.target));
@@ -99,7 +113,6 @@ export function show(element, data, content) {
   shown.set(element, text);
   const focused = element.contains(document.activeElement) ? document.activeElement.dataset.focus : null;
   const scrolled = [...element.querySelectorAll("pre")].map((each) => each.scrollTop);
-  const expanded = new Set([...element.querySelectorAll("details[open]")].map((each) => each.dataset.id));
   element.replaceChildren(...nodes(content(data)));
   element.querySelectorAll("details").forEach((each) => (each.open = expanded.has(each.dataset.id)));
   element.querySelectorAll("pre").forEach((each, place) => scrolled[place] && (each.scrollTop = scrolled[place]));

@@ -64,6 +64,8 @@ export function followObject() {
 
 function close() {
   dialog.close();
+  // The browser cannot restore the focus if a poll has replaced the button that opened the panel.
+  if (!find("main :focus")) find(`#${route().view} button[data-focus$=" ${CSS.escape(route().object)}"]`)?.focus();
   history.pushState(null, "", link({ object: "" }));
 }
 

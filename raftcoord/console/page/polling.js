@@ -1,6 +1,6 @@
 // Requests to the endpoints in `api.py`. Polling pauses while the page is hidden, and backs off when it is costly.
 
-import { failure, invalidate, make, prose, show } from "./dom.js";
+import { failure, invalidate, make, note, prose, show } from "./dom.js";
 
 const PAUSE_MS = 2000; // minimum delay between polls
 const PAUSE_MS_MAX = 10_000;
@@ -138,7 +138,7 @@ export function paged(element, endpoint, values, content) {
         return again();
       }
       show(element, { rows, rest, page }, () => [
-        content(rows),
+        rows.length || !rest ? content(rows) : note("Nothing was found on this page, but there are more pages."),
         (rest || page > 1) &&
           make("div", { class: "pages" }, `Page ${page}`, turn("Back", page > 1 && places.slice(0, -1)), turn("Next", rest && [...places, rest])),
       ]);

@@ -6,7 +6,7 @@ import { nameButton } from "./route.js";
 import { filtered, NAME, numeric } from "./table.js";
 
 const state = (row) => [
-  row.is_prevented ? badge("bad", "Blocked") : row.next ? badge("", "Scheduled") : badge("", "Finished"),
+  row.is_prevented ? badge("bad", "Blocked") : row.has_runner ? badge("", row.next ? "Scheduled" : "Finished") : badge("warn", "No worker"),
   row.notes && make("div", {}, quiet(written(row.notes))),
 ];
 

@@ -9,8 +9,10 @@ import pytest
 from raftcoord import Admin, aio
 from raftcoord.cli.app import run
 from raftcoord.console import session_losses
-from raftcoord.console.session_losses import CLIENTS_LISTED_MAX, find_losses
+from raftcoord.console.session_losses import find_losses
+from raftcoord.console.viewer import CLIENTS_LISTED_MAX
 from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX
+from raftcoord.objects.store import state as store
 from tests.support.blocked_clients import staged
 
 SECRET = "a secret of replicas"
@@ -59,8 +61,13 @@ async def test_dry_run_lists_every_kind_of_hold_and_ends_nothing(
         await ledger.release()
 
 
-@pytest.mark.parametrize("others", [CLIENTS_LISTED_MAX - 1, CLIENTS_LISTED_MAX])
-async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(tmp_path: Path, others: int) -> None:
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cut: bool
+) -> None:
+    others = CLIENTS_LISTED_MAX
+    if is_cut:
+        monkeypatch.setattr(store, "_CLIENTS_SCANNED_MAX", others)
     assert CLIENTS_LISTED_MAX == HOLDERS_SHOWN_MAX
     async with staged(tmp_path) as stage:
         first, last, idle = [await stage.client(name) for name in ("first", "last", "idle")]
@@ -77,14 +84,9 @@ async def test_dry_run_finds_or_admits_holds_that_a_listing_omits(tmp_path: Path
         for claim in claims:
             await claim.ack()
     assert not nothing
-    if others < CLIENTS_LISTED_MAX:
-        assert (len(found), gaps) == (4, [])
-        assert [gap.split(",")[0] for gap in idle_gaps] == ["lock l"]  # it may have an eleventh holder
-    else:
-        assert found == ["its claims on queue q"]
-        unknown = ["lock l", "semaphore s", "barrier b"]
-        assert [gap.split(",")[0] for gap in gaps] == unknown
-        assert idle_gaps == gaps
+    unknown = ["lock l", "semaphore s", "queue q", "barrier b"] if is_cut else []
+    assert (len(found), [gap.split(",")[0] for gap in gaps]) == (4 - len(unknown), unknown)
+    assert idle_gaps == gaps
 
 
 async def test_dry_run_pages_through_listings_and_admits_where_it_stops(
@@ -101,7 +103,6 @@ async def test_dry_run_pages_through_listings_and_admits_where_it_stops(
         await aio.Queue("q", client=client).put_many(range(12))
         claims = [await aio.Queue("q", client=each).claim() for each in [other] * 11 + [client]]
         monkeypatch.setattr(viewer, "objects", partial(viewer.objects, rows_max=2))
-        monkeypatch.setattr(session_losses, "PAGE_ITEMS_MAX", 6)
         assert await find_losses(viewer, client.session_id) == (
             ["lock a", "lock b", "lock c", "its claims on queue q"],
             [],
@@ -109,8 +110,8 @@ async def test_dry_run_pages_through_listings_and_admits_where_it_stops(
         monkeypatch.setattr(session_losses, "PAGES_MAX", 1)
         monkeypatch.setattr(session_losses, "STALE_S_MAX", -1)
         found, gaps = await find_losses(viewer, client.session_id)
-        assert found == ["lock a", "lock b"]
-        assert [gap.split(",")[0] for gap in gaps] == ["recent changes", "some locks", "queue q"]
+        assert found == ["lock a", "lock b", "its claims on queue q"]
+        assert [gap.split(",")[0] for gap in gaps] == ["recent changes", "some locks"]
         for claim in claims:
             await claim.ack()
 

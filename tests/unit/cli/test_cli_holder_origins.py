@@ -47,9 +47,9 @@ async def test_tools_show_a_holders_host_and_process_once(tmp_path, capsys, name
 
             api = Api(Viewer(client, Admin(server.config.listen)))
             shown = {"session": session, "name": label}
-            assert (await api._object(api._key("report")))["rows"][0]["holders"] == [shown]
+            assert (await api._object(api._objects.key("report")))["rows"][0]["holders"] == [shown]
             assert label in [each["name"] for each in (await api._clients())["rows"]]
-            (claimed,) = (await api._claims(api._key("jobs"), ""))["rows"]
+            (claimed,) = (await api.read_handlers["claims"](api._objects.key("jobs"), ""))["rows"]
             assert (claimed["worker"], claimed["process"]) == (
                 shown,
                 {"host": "web1", "pid": str(os.getpid())},

@@ -36,14 +36,20 @@ async def test_listings_show_the_job_id_that_commands_accept(tmp_path, cli):
         )
         assert listed.items() >= identity.items()
         assert f"\n{claim.id}  " in await cli(server, "queue", "items", "jobs", "--claimed", "--ids")
-        assert f"job {claim.id}" in (await api._claims(api._key("jobs"), ""))["rows"][0]["notes"]
+        assert (
+            f"job {claim.id}"
+            in (await api.read_handlers["claims"](api._objects.key("jobs"), ""))["rows"][0]["notes"]
+        )
         assert "too late: " in await cli(server, "queue", "cancel", "jobs", claim.id, code=1)
 
         await claim.reject()
         assert (await cli(server, "queue", "items", "jobs", "--dead-letters", "--ids")).startswith(
             f"{claim.id}  1"
         )
-        assert f"job {claim.id}" in (await api._items(api._key("failed"), ""))["rows"][0]["notes"]
+        assert (
+            f"job {claim.id}"
+            in (await api.read_handlers["items"](api._objects.key("failed"), ""))["rows"][0]["notes"]
+        )
         await jobs.requeue_dead_letters()
         await cli(server, "queue", "reschedule", "jobs", claim.id, "--delay", "1h")
         assert json.loads(await cli(server, "queue", "items", "jobs", "--json")).items() >= identity.items()
@@ -76,7 +82,7 @@ async def test_listings_have_only_positions_before_the_upgrade(tmp_path, cli):
         assert "needs cluster version 11: run" in await cli(server, "queue", "cancel", "jobs", "7", code=1)
         async with aio.Client(server.config.listen, set_as_default=False) as sessionless:
             api = Api(Viewer(sessionless, Admin(server.config.listen)))
-            assert (await api._items(api._key("jobs"), ""))["rows"][0]["notes"] == []
+            assert (await api.read_handlers["items"](api._objects.key("jobs"), ""))["rows"][0]["notes"] == []
 
 
 @pytest.mark.parametrize("item_id", ["", "-1", "order-7", "9" * 30])

@@ -19,8 +19,8 @@ from raftcoord.cli.commands.top import _fetch, _render_to_fit
 from raftcoord.console import groups
 from raftcoord.console.api import Api
 from raftcoord.console.commands import CommandFormatter
-from raftcoord.console.groups import GroupScanner
 from raftcoord.console.queue_diagnosis import diagnose
+from raftcoord.console.queue_scan import QueueScanner
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.queue.replica import blocking
 from raftcoord.protocol.versions import THIS_RELEASE, Release
@@ -322,13 +322,13 @@ async def test_top_reads_a_bounded_share_of_200_grouped_queues_and_reaches_them_
     await asyncio.gather(
         *(queue.put_many(range(5), group="g") for queue in queues[2:]), *map(poison, queues[:2])
     )
-    reads, scanner = noting_reads(viewer), GroupScanner(viewer)
+    reads, scanner = noting_reads(viewer), QueueScanner(viewer)
     lines = screen(await _fetch(viewer, scanner), viewer)
     assert (len(reads), len(lines) <= 24) == (50, True)
     for text in (
         "is blocked by",
         "Blocked groups in 1 more queue",
-        "Not checked for blocked groups: 150 queues",
+        "Not checked yet: 150 queues",
     ):
         assert text in "".join(lines)
     for refreshes in range(2, 11):
@@ -347,9 +347,9 @@ async def test_top_reads_no_groups_without_parked_items_and_reports_a_failed_rea
     orders, viewer = await operator.queue(), await operator.stage.viewer()
     await orders.put("only", group="order-7")
     reads = noting_reads(viewer)
-    assert ((await _fetch(viewer, GroupScanner(viewer)))[0].grouped, reads) == ({}, [])
+    assert ((await _fetch(viewer, QueueScanner(viewer)))[0].grouped, reads) == ({}, [])
     await orders.put("parked", group="order-7")
     viewer.groups = time_out
-    text = "".join(screen(await _fetch(viewer, GroupScanner(viewer)), viewer))
-    assert "Not checked for blocked groups: 1 queue" in text
+    text = "".join(screen(await _fetch(viewer, QueueScanner(viewer)), viewer))
+    assert "Not checked yet: 1 queue" in text
     assert "2 (1 parked)" in text

@@ -14,8 +14,10 @@ import pytest
 from raftcoord import Admin, LockLost, aio
 from raftcoord.celery.chunks import REFERENCE_KEY
 from raftcoord.celery.messages import encode_message
-from raftcoord.console.api import ITEMS_MAX, QUEUE_ROWS_MAX, SEARCH_ROWS_MAX, Api
+from raftcoord.console.api import SEARCH_ROWS_MAX, Api
+from raftcoord.console.api_queues import ITEMS_MAX
 from raftcoord.console.overview import fetch_overview
+from raftcoord.console.queue_scan import QUEUE_ROWS_MAX
 from raftcoord.console.tasks import find_task
 from raftcoord.console.viewer import ROWS_MAX, Viewer
 from raftcoord.protocol.permissions import Permissions
