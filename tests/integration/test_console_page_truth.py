@@ -115,7 +115,7 @@ def test_web_ui_names_all_holders_and_missing_workers(
             )
             stack.enter_context(Semaphore(12, "crowded", client=holder))
         open_object(browser, url, "crowded")
-        until_text(browser, "#object .tiles", "h11")
+        until_text(browser, "#object", r"h11[^]*Held for")
         assert "and 2 more" in browser.run(text_of("#search"))
     blocked = Queue("forsaken", client=client)
     blocked.put_many(range(2), group="anna")
@@ -144,10 +144,10 @@ def test_web_ui_topic_page_has_its_subscribers_or_says_that_none_is_known(
     pub.put(0)
     open_object(browser, url, "bulletin")
     until_text(browser, "#object", r"None known yet[^]*After a failover")
-    with Sub("bulletin", client=client) as sub:
-        pub.put(1)
-        sub.get(timeout=60)
-        until_text(browser, "#object", r"tester.*\((lag|caught up)")
+    sub = Sub("bulletin", client=client)
+    pub.put(1)
+    sub.get(timeout=60)
+    until_text(browser, "#object", r"tester.*\((lag|caught up)")
 
 
 def test_web_ui_commands_work_against_a_cluster_with_tls_and_tokens(browser: Browser, tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ def ui(port: int, no_browser: bool) -> None:
     HOST`.
     """
     signal.signal(process.STOP_SIGNAL, interrupt)
-    with open_viewer() as (client, viewer):
+    with open_viewer("raftcoord-ui") as (client, viewer):
         try:
             server = WebServer(Api(viewer), client.run, port)
         except OSError as error:
