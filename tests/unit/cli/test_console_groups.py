@@ -1,7 +1,6 @@
 """`queue status`, `top` and the web UI show parked items and blocked groups, and their commands work."""
 
 import asyncio
-import io
 import json
 import re
 import shlex
@@ -11,11 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from raftcoord import CallTimeout, Conflict, aio
 from raftcoord.cli.app import run
-from raftcoord.cli.commands.top import _fetch, _render_to_fit
+from raftcoord.cli.commands.top import _fetch
 from raftcoord.console import groups
 from raftcoord.console.api import Api
 from raftcoord.console.commands import CommandFormatter
@@ -26,6 +24,7 @@ from raftcoord.objects.queue.replica import blocking
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.autojump_loop import let_pass
 from tests.support.blocked_clients import Stage, staged
+from tests.support.top_screen import screen
 
 VIEWS = ("queue status", "top", "web UI")
 
@@ -304,12 +303,6 @@ def noting_reads(viewer: Viewer) -> list[bytes]:
 
     viewer.groups = note
     return reads
-
-
-def screen(view: Any, viewer: Viewer) -> list[str]:
-    console = Console(file=io.StringIO(), width=80, height=24)
-    lines = console.render_lines(_render_to_fit(*view, viewer.commands, console))
-    return ["".join(segment.text for segment in line) for line in lines]
 
 
 async def test_top_reads_a_bounded_share_of_200_grouped_queues_and_reaches_them_all(

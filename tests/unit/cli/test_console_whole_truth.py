@@ -20,7 +20,7 @@ from raftcoord.objects.store.operations import Find
 from raftcoord.protocol.errors import Code
 from tests.support.autojump_loop import let_pass
 from tests.support.blocked_clients import Stage, staged
-from tests.unit.cli.test_console_groups import screen
+from tests.support.top_screen import screen
 
 SECRET = "a secret of replicas"
 
