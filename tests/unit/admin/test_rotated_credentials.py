@@ -133,8 +133,7 @@ async def test_rotated_token_is_counted_and_audited_but_sends_no_proof(
         with pytest.raises(AuthenticationFailed, match="it was changed"):
             await asyncio.to_thread(Admin(server.config.listen, token=token).tokens)
         await until(lambda: denials(server) == 2)
-    options = {"name": "raftcoord-admin", "release": __version__}
-    assert [hello for hello in hellos if hello[0] != PROVE] == [["observer", options]] * 2
+    assert [hello for hello in hellos if hello[0] != PROVE] == [["observer", {"release": __version__}]] * 2
     entries: list[Any] = [each.args for each in caplog.records if each.name == "raftcoord.audit"]
     assert [entry["token"] for entry in entries if entry["event"] == "refused"] == ["worker"] * 2
 
