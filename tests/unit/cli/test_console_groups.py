@@ -1,7 +1,6 @@
 """`queue status`, `top` and the web UI show parked items and blocked groups, and their commands work."""
 
 import asyncio
-import io
 import json
 import re
 import shlex
@@ -11,21 +10,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from raftcoord import CallTimeout, Conflict, aio
 from raftcoord.cli.app import run
-from raftcoord.cli.commands.top import _fetch, _render_to_fit
+from raftcoord.cli.commands.top import _fetch
 from raftcoord.console import groups
 from raftcoord.console.api import Api
 from raftcoord.console.commands import CommandFormatter
-from raftcoord.console.groups import GroupScanner
 from raftcoord.console.queue_diagnosis import diagnose
+from raftcoord.console.queue_scan import QueueScanner
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.queue.replica import blocking
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from tests.support.autojump_loop import let_pass
 from tests.support.blocked_clients import Stage, staged
+from tests.support.top_screen import screen
 
 VIEWS = ("queue status", "top", "web UI")
 
@@ -306,12 +305,6 @@ def noting_reads(viewer: Viewer) -> list[bytes]:
     return reads
 
 
-def screen(view: Any, viewer: Viewer) -> list[str]:
-    console = Console(file=io.StringIO(), width=80, height=24)
-    lines = console.render_lines(_render_to_fit(*view, viewer.commands, console))
-    return ["".join(segment.text for segment in line) for line in lines]
-
-
 async def test_top_reads_a_bounded_share_of_200_grouped_queues_and_reaches_them_all(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -322,13 +315,13 @@ async def test_top_reads_a_bounded_share_of_200_grouped_queues_and_reaches_them_
     await asyncio.gather(
         *(queue.put_many(range(5), group="g") for queue in queues[2:]), *map(poison, queues[:2])
     )
-    reads, scanner = noting_reads(viewer), GroupScanner(viewer)
+    reads, scanner = noting_reads(viewer), QueueScanner(viewer)
     lines = screen(await _fetch(viewer, scanner), viewer)
     assert (len(reads), len(lines) <= 24) == (50, True)
     for text in (
         "is blocked by",
         "Blocked groups in 1 more queue",
-        "Not checked for blocked groups: 150 queues",
+        "Not checked yet: 150 queues",
     ):
         assert text in "".join(lines)
     for refreshes in range(2, 11):
@@ -347,9 +340,9 @@ async def test_top_reads_no_groups_without_parked_items_and_reports_a_failed_rea
     orders, viewer = await operator.queue(), await operator.stage.viewer()
     await orders.put("only", group="order-7")
     reads = noting_reads(viewer)
-    assert ((await _fetch(viewer, GroupScanner(viewer)))[0].grouped, reads) == ({}, [])
+    assert ((await _fetch(viewer, QueueScanner(viewer)))[0].grouped, reads) == ({}, [])
     await orders.put("parked", group="order-7")
     viewer.groups = time_out
-    text = "".join(screen(await _fetch(viewer, GroupScanner(viewer)), viewer))
-    assert "Not checked for blocked groups: 1 queue" in text
+    text = "".join(screen(await _fetch(viewer, QueueScanner(viewer)), viewer))
+    assert "Not checked yet: 1 queue" in text
     assert "2 (1 parked)" in text
