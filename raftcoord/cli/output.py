@@ -99,7 +99,7 @@ def echo_best_effort(text: str, stream: TextIO | None = None) -> None:
         pass
 
 
-def redirect_to_devnull(stream: TextIO) -> None:
+def redirect_to_devnull(stream: TextIO | io.FileIO) -> None:
     """Discard further output to a broken pipe, so that the flush at interpreter exit does not fail."""
     with contextlib.closing(io.FileIO(os.devnull, "w")) as devnull:
         os.dup2(devnull.fileno(), stream.fileno())

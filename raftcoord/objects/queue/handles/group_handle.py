@@ -28,6 +28,7 @@ from raftcoord.objects.queue.handles.worker_loop import ClaimLoop, StopSwitch, s
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
+lazy from raftcoord.objects.limit.handle import RateLimit
 
 
 @public("raftcoord.aio")
@@ -121,9 +122,10 @@ class QueueGroup(Handle, Generic[T]):
         *,
         concurrency: int = 1,
         timeout: Timeout = None,
+        rate: RateLimit | None = None,
     ) -> None:
         """Like `Queue.work`, across all the queues."""
-        await WorkTasks(self, handler, concurrency, timeout).run()
+        await WorkTasks(self, handler, concurrency, timeout, rate).run()
 
     def stop_claims(self) -> None:
         """Like `Queue.stop_claims`, for this QueueGroup's loops."""

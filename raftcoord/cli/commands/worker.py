@@ -1,0 +1,81 @@
+"""`raftcoord worker`: runs a Python function for each item of a queue, in supervised processes."""
+
+import os
+from typing import Any, Final
+
+import click
+
+from raftcoord.cli.exits import reject_on_windows
+from raftcoord.cli.options import Duration, address_option, cluster_addresses, root_option
+from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT, address_from_environment
+
+_EPILOG: Final = """\b
+Examples:
+  raftcoord worker app:handle --queue jobs --processes 4 --concurrency 8 --grace 30s
+  raftcoord worker app:handle --queue-from app:jobs --rate-from app:api_limit
+
+\b
+Exit codes:
+  0  stopped by a signal, and every job has finished
+  1  jobs were interrupted, the token was refused, or the queue was deleted
+  2  usage error, or the application cannot be loaded
+  3  no cluster address
+"""
+
+
+class _ImportPath(click.ParamType[str]):
+    name = "module:name"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        module, _, name = str(value).partition(":")
+        if not all(map(str.isidentifier, f"{module}.{name}".split("."))):
+            self.fail(
+                f"{value!r} is not an import path; for `handle` in app.py, write app:handle", param, ctx
+            )
+        return str(value)
+
+
+@click.command(epilog=_EPILOG)
+@click.argument("handler", metavar="MODULE:FUNCTION", type=_ImportPath())
+@click.option("--queue", "queues", metavar="NAME", multiple=True, help="A queue to work on. Can be repeated.")
+@click.option(
+    "--queue-from",
+    type=_ImportPath(),
+    help="A Queue or QueueGroup with its type and options, or a function that returns one.",
+)
+@click.option("--rate-from", type=_ImportPath(), help="A RateLimit for deliveries, or such a function.")
+@click.option("--processes", type=click.IntRange(1, 200), default=1, help="Worker processes.  [default: 1]")
+@click.option(
+    "--concurrency", type=click.IntRange(1, 10_000), default=1, help="Jobs per process.  [default: 1]"
+)
+@click.option(
+    "--grace",
+    type=Duration(),
+    default="25s",
+    show_default=True,
+    help="How long running jobs may finish when their process is stopped or replaced.",
+)
+@address_option
+def worker(processes: int, grace: float, **options: Any) -> int:
+    """Run a Python function for each item of a queue.
+
+    The function takes a claim, and may be async. A process that dies is restarted. A process whose job runs
+    on after its time limit, a skip or a take-back is replaced, which frees the job's locks.
+
+    After SIGTERM or Ctrl-C, running jobs can finish until --grace ends or a second signal arrives. The
+    remaining jobs are killed, and requeued without counting a delivery.
+    """
+    reject_on_windows("`raftcoord worker` runs")
+    from raftcoord.cli.worker.messages import Settings  # `raftcoord --help` imports every command
+    from raftcoord.cli.worker.supervisor import Supervisor
+
+    if bool(options["queues"]) == bool(options["queue_from"]):
+        raise click.UsageError("pass either --queue NAME or --queue-from MODULE:NAME")
+    address, namespace = ",".join(cluster_addresses()), root_option("namespace")
+    is_address_given = bool(root_option("address"))
+    if is_address_given or not address_from_environment():  # otherwise clients keep following an address file
+        os.environ[ADDRESS_ENVIRONMENT] = address
+    if namespace is not None:
+        os.environ[NAMESPACE_ENVIRONMENT] = namespace
+    settings = Settings(**options, address=address if is_address_given else None, namespace=namespace)
+    return Supervisor(settings, grace).run(processes)
