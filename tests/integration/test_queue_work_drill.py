@@ -183,15 +183,18 @@ def test_work_loses_no_job_and_keeps_its_concurrency(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM")
 @pytest.mark.parametrize("page", ["getting-started/tutorial-worker-pool.md", "integrations/asyncio.md"])
-def test_worker_in_the_manual_finishes_its_jobs_on_sigterm(page):
+def test_worker_in_the_manual_finishes_its_jobs_on_sigterm(page, tmp_path):
     text = (Path(__file__).parents[2] / "docs" / page).read_text("utf-8")
     script = re.findall(r'(?s)```python title="worker.py"\n(.*?)```', text)[-1]
+    (tmp_path / "worker.py").write_text(script, "utf-8")
+    command = re.search(r"\$ (raftcoord worker .*)", text)
+    arguments = ["-m", *command[1].split()] if command else ["worker.py"]
     with LocalCluster(1) as cluster, Client(cluster.address):
         queue = Queue(re.search(r'Queue\S*\("(\w+)"', script)[1])
         queue.put_many(map(str, range(5000)))
         environment = {**os.environ, "RAFTCOORD_ADDRESS": cluster.address}
         with subprocess.Popen(
-            [sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE
+            [sys.executable, *arguments], cwd=tmp_path, env=environment, stdout=subprocess.PIPE
         ) as worker:
             try:
                 assert eventually(queue.claimed)

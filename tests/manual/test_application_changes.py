@@ -150,7 +150,7 @@ def test_tutorial_worker_survives_job_with_new_enum_member(environment):
     with LocalCluster(1) as cluster, Client(cluster.address):
         Queue("thumbnails").put_many(["large", "small"])
         output = subprocess.check_output(
-            [sys.executable, "-c", script.replace("concurrency=4", "concurrency=4, timeout=0")],
+            [sys.executable, "-c", script + "jobs.work(make_thumbnail, concurrency=4, timeout=0)"],
             env={**environment, "RAFTCOORD_ADDRESS": cluster.address},
             text=True,
         )

@@ -88,3 +88,9 @@ def test_backup_restore_serve_and_recover(address, tmp_path):
     run(*RAFTCOORD, "recover", "--data-dir", restored, "--yes", "--to", recovered)
     with serving(recovered) as (_, new_address), Client(new_address, timeout=WAIT_S):
         assert Variable("added").get() == TEXT
+
+
+def test_worker_refuses_to_run(address):
+    error = run(*RAFTCOORD, "--address", address, "worker", "app:handle", "--queue", "jobs", code=1).stderr
+    assert b"only on Linux and macOS" in error
+    assert b"Traceback" not in error

@@ -84,4 +84,5 @@ def test_quick_start(scripts, environment):
 
 def test_worker_pool_tutorial(tmp_path, environment):
     page = (PAGES / "tutorial-worker-pool.md").read_text("utf-8")
-    WindowsReader(tmp_path, environment, {}).follow(page[page.index("## Write a worker") :])
+    end = page.index("## Finish the job before stopping")  # `raftcoord worker` refuses to run on Windows
+    WindowsReader(tmp_path, environment, {}).follow(page[page.index("## Write a worker") : end])

@@ -23,27 +23,15 @@ Exit codes:
 """
 
 
-class _ImportPath(click.ParamType[str]):
-    name = "module:name"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        module, _, name = str(value).partition(":")
-        if not all(map(str.isidentifier, f"{module}.{name}".split("."))):
-            self.fail(
-                f"{value!r} is not an import path; for `handle` in app.py, write app:handle", param, ctx
-            )
-        return str(value)
-
-
 @click.command(epilog=_EPILOG)
-@click.argument("handler", metavar="MODULE:FUNCTION", type=_ImportPath())
+@click.argument("handler", metavar="MODULE:FUNCTION")
 @click.option("--queue", "queues", metavar="NAME", multiple=True, help="A queue to work on. Can be repeated.")
 @click.option(
     "--queue-from",
-    type=_ImportPath(),
+    metavar="MODULE:NAME",
     help="A Queue or QueueGroup with its type and options, or a function that returns one.",
 )
-@click.option("--rate-from", type=_ImportPath(), help="A RateLimit for deliveries, or such a function.")
+@click.option("--rate-from", metavar="MODULE:NAME", help="A RateLimit for deliveries, or such a function.")
 @click.option("--processes", type=click.IntRange(1, 200), default=1, help="Worker processes.  [default: 1]")
 @click.option(
     "--concurrency", type=click.IntRange(1, 10_000), default=1, help="Jobs per process.  [default: 1]"
@@ -71,11 +59,8 @@ def worker(processes: int, grace: float, **options: Any) -> int:
 
     if bool(options["queues"]) == bool(options["queue_from"]):
         raise click.UsageError("pass either --queue NAME or --queue-from MODULE:NAME")
-    address, namespace = ",".join(cluster_addresses()), root_option("namespace")
-    is_address_given = bool(root_option("address"))
-    if is_address_given or not address_from_environment():  # otherwise clients keep following an address file
-        os.environ[ADDRESS_ENVIRONMENT] = address
-    if namespace is not None:
+    if root_option("address") or not address_from_environment():  # or else clients follow an address file
+        os.environ[ADDRESS_ENVIRONMENT] = ",".join(cluster_addresses())
+    if (namespace := root_option("namespace")) is not None:
         os.environ[NAMESPACE_ENVIRONMENT] = namespace
-    settings = Settings(**options, address=address if is_address_given else None, namespace=namespace)
-    return Supervisor(settings, grace).run(processes)
+    return Supervisor(Settings(**options), grace).run(processes)

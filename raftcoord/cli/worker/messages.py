@@ -9,22 +9,14 @@ TICK_S: Final = 0.1  # a process writes a line this often: a `Report` in JSON, o
 HUNG_AFTER_S: Final = 2.0  # how long a job may run on without its claim
 
 
-class Settings(Struct, frozen=True, omit_defaults=True):
-    """The command line, which a process receives as its argument.
-
-    Attributes:
-        address, namespace: set only if they were given as options.
-        is_restart: the application has been loaded before, so a failed import is probably an outage.
-    """
+class Settings(Struct, frozen=True):
+    """The options that a process receives as its argument."""
 
     handler: str
-    concurrency: int = 1
-    queues: tuple[str, ...] = ()
-    queue_from: str | None = None
-    rate_from: str | None = None
-    address: str | None = None
-    namespace: str | None = None
-    is_restart: bool = False
+    concurrency: int
+    queues: tuple[str, ...]
+    queue_from: str | None
+    rate_from: str | None
 
 
 class Phase(IntEnum):
@@ -38,31 +30,13 @@ class Phase(IntEnum):
 
 
 class Session(Struct, frozen=True):
-    """What another process needs to act in a session.
-
-    Attributes:
-        token: a `TokenSource` description.
-        queues: the keys of the queues that `work` claims from in this session.
-    """
+    """What another process needs to act in a session."""
 
     id: int
     nonce: bytes
     address: str
-    token: dict[str, Any]
-    queues: list[bytes]
-
-
-class Failure(Struct, frozen=True):
-    """Why a process has ended.
-
-    Attributes:
-        code: the command's exit code, or None if the process should be restarted.
-        traceback: set if the error is the application's.
-    """
-
-    message: str
-    code: int | None
-    traceback: str = ""
+    token: dict[str, Any]  # a `TokenSource` description
+    queues: list[bytes]  # the keys that `work` claims from in this session
 
 
 class Report(Struct, frozen=True):
@@ -70,4 +44,5 @@ class Report(Struct, frozen=True):
 
     phase: Phase = Phase.LOADING
     sessions: list[Session] = []
-    failure: Failure | None = None
+    error: str = ""  # why it has ended, ready to print
+    code: int = 0  # the command's exit code, if a restart would only repeat the error

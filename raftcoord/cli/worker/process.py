@@ -8,9 +8,12 @@ import asyncio
 import contextlib
 import faulthandler
 import functools
+import importlib.util
+import inspect
 import io
 import logging
 import os
+import pkgutil
 import signal
 import sys
 import traceback
@@ -19,19 +22,26 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcoord.cli.exits import CommandError, Exit
+import raftcoord
+from raftcoord import aio
+from raftcoord.cli.exits import Exit
 from raftcoord.cli.output import redirect_to_devnull
-from raftcoord.cli.worker.application import Application
-from raftcoord.cli.worker.messages import HUNG_AFTER_S, TICK_S, Failure, Phase, Report, Session, Settings
+from raftcoord.cli.worker.messages import HUNG_AFTER_S, TICK_S, Phase, Report, Session, Settings
+from raftcoord.client.addresses import address_from_environment, namespace_from_environment
 from raftcoord.client.client import AsyncClientBase, registry
+from raftcoord.client.current.target import Target
 from raftcoord.client.process import green
 from raftcoord.objects.queue.handles.validity import ClaimState, watch
 from raftcoord.objects.queue.handles.work import Worker
-from raftcoord.protocol.errors import NotConnected, RaftcoordError, Rejected
+from raftcoord.protocol.errors import NotConnected, Rejected
+from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 from raftcoord.sync.client import clients_in_use
 
+assert sys.platform != "win32"  # the command refuses to run there
+
 _LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(process)d %(name)s %(message)s"
+_OWN_PACKAGES: Final = frozenset({"__main__", "asyncio", "importlib", "pkgutil", "raftcoord"})
 
 
 class _Process:
@@ -43,54 +53,62 @@ class _Process:
 
     def run(self) -> None:
         try:
-            application = Application(self._settings)
+            handler, queue, rate = _import_application(self._settings)
             logging.basicConfig(format=_LOG_FORMAT)  # unless the application has configured logging
-            if application.is_async:
-                asyncio.run(self._work(application))
+            if any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__))):
+                asyncio.run(self._work(handler, queue, rate))
             else:
-                queue, work = self._prepare(application)
+                queue, rate = self._open(raftcoord, queue, rate)
                 queue.client.run(self._start_reports())
-                work()
+                queue.work(handler, concurrency=self._settings.concurrency, rate=rate)
         except BaseException as error:
             if os.getpid() != self._pid:  # a job has forked
                 raise
-            self._send(Phase.ENDED, self._failure_of(error))
-            sys.exit(Exit.NO)
+            self._report_error(error)
         self._send(Phase.ENDED)
 
-    async def _work(self, application: Application) -> None:
-        queue, work = self._prepare(application)
+    async def _work(self, handler: Any, queue: Any, rate: Any) -> None:
+        queue, rate = self._open(aio, queue, rate)
         await self._start_reports()
         try:
-            await work()
+            await queue.work(handler, concurrency=self._settings.concurrency, rate=rate)
         finally:
             await queue.client.close()
 
-    def _prepare(self, application: Application) -> tuple[Any, functools.partial[Any]]:
-        """Return the queue and its `work` call. From now on, a signal drains this process."""
-        queue, rate = application.open()
+    def _open(self, api: Any, queue: Any, rate: Any) -> tuple[Any, Any]:
+        """Return the queue, and the rate limit or None. From now on, a signal drains this process."""
+        queue, rate = (each() if inspect.isroutine(each) else each for each in (queue, rate))
+        if names := self._settings.queues:
+            queue = api.Queue(names[0]) if len(names) == 1 else api.QueueGroup(names)
+        if not isinstance(queue, api.Queue | api.QueueGroup):
+            raise TypeError(f"this handler needs a Queue or QueueGroup of {api.__name__}, not {queue!r:.60}")
+        if rate is None and self._settings.rate_from:
+            raise TypeError("rate must be a RateLimit, not None")
+        own = Target(queue.client.address, queue.client.namespace)
+        given = Target(address_from_environment() or "", namespace_from_environment() or own.namespace)
+        if given.is_other_cluster(own) or given.namespace != own.namespace:
+            raise ValueError(f"the application's client uses {own}, but the command uses {given}")
         self._handle = getattr(queue, "_aio", queue)
         for signum in signal.SIGTERM, signal.SIGINT:
-            previous = signal.signal(signum, lambda *_: self._handle._stop.trip())
-            if sys.platform != "win32":  # otherwise a job's forked child would ignore `terminate()`
-                restore = functools.partial(signal.signal, signum, previous or signal.SIG_DFL)
-                os.register_at_fork(after_in_child=restore)
-        concurrency = self._settings.concurrency
-        return queue, functools.partial(queue.work, application.handler, concurrency=concurrency, rate=rate)
+            previous = signal.signal(signum, lambda *_: self._handle._stop.trip()) or signal.SIG_DFL
+            # Otherwise a job's forked child would ignore `terminate()`.
+            os.register_at_fork(after_in_child=functools.partial(signal.signal, signum, previous))
+        return queue, rate
 
-    def _failure_of(self, error: BaseException) -> Failure:
-        is_loading = self._report.phase is Phase.LOADING
+    def _report_error(self, error: BaseException) -> None:
+        is_loading, code = self._report.phase is Phase.LOADING, Exit.OK
         if isinstance(error, Rejected):  # such as a refused token, or a deleted queue
-            return Failure(str(error), Exit.NO)
-        if not is_loading and isinstance(error, TypeError | ValueError):
-            return Failure(f"cannot run {self._settings.handler}: {error}", Exit.USAGE)
-        is_final = is_loading and not (self._settings.is_restart or isinstance(error, NotConnected))
-        code = Exit.USAGE if is_final else None
-        if isinstance(error, CommandError):
-            return Failure(str(error), code)
-        message = f"cannot {'load' if is_loading else 'run'} {self._settings.handler}: {error!r}"
-        is_clear = isinstance(error, SystemExit | RaftcoordError)
-        return Failure(message, code, "" if is_clear else "".join(traceback.format_exception(error)))
+            code = Exit.NO
+        elif isinstance(error, TypeError | ValueError) or (
+            is_loading and not isinstance(error, NotConnected)
+        ):
+            code = Exit.USAGE
+        what = f"{'load' if is_loading else 'run'} {self._settings.handler}"
+        text = sanitize_error(f"raftcoord: cannot {what}: {type(error).__name__}: {error}")
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
+        if isinstance(error, Exception) and {name.partition(".")[0] for name in modules} - _OWN_PACKAGES:
+            text = "".join(traceback.format_exception(error)) + text  # the application has raised it
+        self._send(Phase.ENDED, text, code)
 
     async def _start_reports(self) -> None:
         # A new session is reported at once, because its first job may take the GIL before the next tick.
@@ -115,14 +133,14 @@ class _Process:
         self._handle._stop.trip()
         return Phase.STUCK if hung == len(jobs) and not worker.send_outcomes() else Phase.REPLACING
 
-    def _send(self, phase: Phase, failure: Failure | None = None) -> None:
+    def _send(self, phase: Phase, error: str = "", code: int = 0) -> None:
         """Write a line to the supervisor. Thread-safe."""
         if os.getpid() != self._pid:
             return
         with self._lock, contextlib.suppress(BrokenPipeError):  # the reaper is about to kill this process
-            previous = self._report
-            sessions = previous.sessions if phase is Phase.ENDED else self._sessions()
-            self._report = Report(max(phase, previous.phase), sessions, failure or previous.failure)
+            if (previous := self._report).phase is not Phase.ENDED:
+                sessions = self._sessions() if self._handle is not None else []
+                self._report = Report(max(phase, previous.phase), sessions, error, code)
             line = (b"" if self._report == previous else msgspec.json.encode(self._report)) + b"\n"
             while line:
                 line = line[os.write(self._pipe, line) :]
@@ -139,6 +157,19 @@ class _Process:
         return sessions
 
 
+def _import_application(settings: Settings) -> list[Any]:
+    """Return the handler, and what `--queue-from` and `--rate-from` name."""
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and importlib.util.find_spec("django"):
+        importlib.import_module("django").setup()  # a model cannot be imported earlier
+    handler = pkgutil.resolve_name(settings.handler)
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler is a generator, so calling it would not do the job")
+    return [
+        handler,
+        *(pkgutil.resolve_name(path) if path else None for path in (settings.queue_from, settings.rate_from)),
+    ]
+
+
 class _Output(io.FileIO):
     """A standard stream that outlives its reader. Otherwise every job that prints would fail."""
 
@@ -153,14 +184,14 @@ class _Output(io.FileIO):
 def main() -> None:
     pipe, settings = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=Settings)
     sys.argv[:] = [settings.handler.partition(":")[0]]  # the default name of the clients
+    sys.path.insert(0, os.getcwd())
     os.set_inheritable(pipe, False)
     reserve_standard_descriptors()
     for name in "stdout", "stderr":
         if stream := getattr(sys, name):  # line-buffered, or a kill would lose the last output
             raw = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
             setattr(sys, name, io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=True))
-    if sys.platform != "win32":
-        faulthandler.register(signal.SIGQUIT, 2)  # shows where a job hangs, and needs no GIL
+    faulthandler.register(signal.SIGQUIT, 2)  # shows where a job hangs, and needs no GIL
     _Process(pipe, settings).run()
 
 

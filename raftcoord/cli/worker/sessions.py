@@ -25,6 +25,7 @@ class RemoteSession:
 
     def __init__(self, session: Session) -> None:
         self.session = session
+        self.claims: Fences | None = None
         self._client = Client(session.address, namespace=False, pause_max=0, set_as_default=False)
         self._client.aio.set_token_source(TokenSource.from_description(session.token))
         self._sequences = itertools.count(SEQUENCE_MAX // 2)  # far beyond the session's own
@@ -33,13 +34,9 @@ class RemoteSession:
         """Disconnect, without affecting the session."""
         self._client.close()
 
-    def claims(self) -> Fences | None:
-        """Return the claims that the session holds."""
-        return self._run(self._claims())
-
-    def has_lost(self, claims: Fences) -> bool | None:
-        """Return whether any of these claims has ended."""
-        return self._run(self._has_lost(claims))
+    def has_lost_claim(self) -> bool | None:
+        """Return whether a claim has ended since the first call, which fills in `claims`."""
+        return self._run(self._has_lost_claim())
 
     def end(self) -> int | None:
         """Requeue the items uncounted, and end the session, which frees its locks. Return the item count."""
@@ -57,7 +54,7 @@ class RemoteSession:
             raise exception_for(code, str(payload))
         return payload
 
-    async def _claims(self) -> Fences:
+    async def _list_claims(self) -> Fences:
         found: Fences = {}
         for key in self.session.queues:
             after: int | None = 0
@@ -68,8 +65,10 @@ class RemoteSession:
                         found.setdefault(key, []).append(claim.fence)
         return found
 
-    async def _has_lost(self, claims: Fences) -> bool:
-        for key, fences in claims.items():
+    async def _has_lost_claim(self) -> bool:
+        if self.claims is None:
+            self.claims = await self._list_claims()
+        for key, fences in self.claims.items():
             for page in itertools.batched(fences, PAGE_ITEMS_MAX, strict=False):
                 if len(await self._request(HeldClaims(key, list(page)))) < len(page):
                     return True
@@ -77,7 +76,7 @@ class RemoteSession:
 
     async def _end(self) -> int:
         counts = [0]
-        while claims := await self._claims():  # a waiting claim of the session takes a requeued item again
+        while claims := await self._list_claims():  # the session may still wait, and get a requeued item
             requeues = [Unclaim(key, fence) for key, fences in claims.items() for fence in fences]
             await asyncio.gather(*map(self._write, requeues))
             counts.append(len(requeues))

@@ -6,17 +6,18 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from typing import Final
 
 import msgspec
 
-from raftcoord.cli.exits import CommandError, Exit
+from raftcoord.cli.exits import Exit
 from raftcoord.cli.guarded_command import _handle_signals, _signal_group, start_lifeline, tag_descendants
 from raftcoord.cli.output import echo_best_effort
-from raftcoord.cli.worker.messages import HUNG_AFTER_S, TICK_S, Failure, Phase, Report, Settings
-from raftcoord.cli.worker.sessions import Fences, RemoteSession
+from raftcoord.cli.worker.messages import HUNG_AFTER_S, TICK_S, Phase, Report, Settings
+from raftcoord.cli.worker.sessions import RemoteSession
 from raftcoord.client.net.backoff import Backoff
 from raftcoord.runtime.rng import SystemRng
 
@@ -31,45 +32,35 @@ _READ_BYTES: Final = 65536
 
 
 def _say(text: str) -> None:
-    echo_best_effort(f"raftcoord: {text}", sys.stderr)
+    echo_best_effort(text, sys.stderr)
 
 
 class Supervisor:
-    """Keeps a number of worker processes running, until a signal or a permanent failure.
-
-    Attributes:
-        stopped_at: when the processes were first asked to drain.
-        kill_at: when the remaining processes are killed.
-        pids: the running worker processes.
-    """
+    """Keeps a number of worker processes running, until a signal or a permanent failure."""
 
     def __init__(self, settings: Settings, grace_s: float) -> None:
-        self._settings, self.grace_s = settings, grace_s
+        self.settings, self.grace_s = settings, grace_s
         self.stopped_at = self.kill_at = math.inf  # threads poll them, because a signal handler takes no lock
-        self.pids: set[int] = set()
-        self._failures: list[Failure] = []
-        self._is_clean = True
+        self.pids: set[int] = set()  # of the running worker processes
+        self._code = Exit.OK
+        self._has_failed = threading.Lock()  # taken by the thread that prints the permanent error
 
     @property
     def is_stopping(self) -> bool:
         return self.stopped_at < math.inf
 
     def run(self, processes: int) -> Exit:
-        """Return the exit code once all processes have ended. Raise CommandError for a permanent failure."""
+        """Return the exit code once all processes have ended."""
         with _handle_signals(self._on_signal), ThreadPoolExecutor(processes) as pool:
             slots = [pool.submit(self._keep_running) for _ in range(processes)]
             while not self.is_stopping and not wait(slots, TICK_S, FIRST_EXCEPTION).done:
                 self._reap_orphans()
             self._stop()
-            if not self._failures:
-                _say(f"stopping; running jobs have {self.grace_s:g} s to finish, or until the next signal")
+            if not self._has_failed.locked():
+                _say(f"raftcoord: stopping; running jobs have {self.grace_s:g} s to finish")
         for slot in slots:
             slot.result()
-        for failure in self._failures[:1]:
-            if failure.traceback:
-                echo_best_effort(failure.traceback.rstrip(), sys.stderr)
-            raise CommandError(failure.message, Exit(failure.code or Exit.NO))
-        return Exit.OK if self._is_clean else Exit.NO
+        return self._code
 
     def _on_signal(self, signum: int, frame: object) -> None:
         if (now := time.monotonic()) > self.stopped_at + _SAME_SIGNAL_S:
@@ -90,80 +81,66 @@ class Supervisor:
                 os.waitpid(dead.si_pid, 0)
 
     def _keep_running(self) -> None:
-        settings, backoff = self._settings, Backoff(SystemRng(), _RESTART_FIRST_S, _RESTART_LONGEST_S)
+        has_run, backoff = False, Backoff(SystemRng(), _RESTART_FIRST_S, _RESTART_LONGEST_S)
         while not self.is_stopping:
-            child, started_at = _Child(self, settings), time.monotonic()
-            child.run()
-            failure = child.failure()
-            if failure and failure.code is not None:
-                self._failures.append(failure)
-                self._stop()
+            child, started_at = _Child(self), time.monotonic()
+            error, code = child.run()
+            # Once the application has run, a failed import is more likely an outage than a mistake.
+            if code and (child.has_loaded or not has_run):
+                if self._has_failed.acquire(blocking=False):
+                    self._code = Exit(code)
+                    self._stop()
+                    _say(error)
                 return
-            if failure and failure.traceback:
-                echo_best_effort(failure.traceback.rstrip(), sys.stderr)
             if self.is_stopping:
-                if failure:
-                    self._is_clean = False
-                    _say(failure.message)
+                if error:
+                    self._code = self._code or Exit.NO
+                    _say(error)
                 return
-            if child.has_loaded:
-                settings = msgspec.structs.replace(settings, is_restart=True)
+            has_run |= child.has_loaded
             if child.kill_reason or time.monotonic() - started_at > _RESTART_LONGEST_S:
                 backoff.reset()
             restart_at = time.monotonic() + (delay_s := backoff.next_s())
-            message = failure.message if failure else f"{child.name} has stopped"
-            _say(f"{message}; restarting in {delay_s:.1f} s")
+            _say(f"{error or f'{child.name} has stopped'}; restarting in {delay_s:.1f} s")
             while not self.is_stopping and time.monotonic() < restart_at:
                 time.sleep(TICK_S)
 
 
 class _Child:
-    """One worker process, from its start until its sessions are dealt with.
+    """One worker process, from its start until its sessions are dealt with."""
 
-    Attributes:
-        has_loaded: whether it has reported the start of its work.
-        kill_reason: set if the supervisor has killed it.
-    """
-
-    def __init__(self, supervisor: Supervisor, settings: Settings) -> None:
-        self._supervisor, self._settings = supervisor, settings
-        self.name, self.has_loaded, self.kill_reason = "a worker process", False, ""
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self.name, self.has_loaded, self.kill_reason = "raftcoord: a worker process", False, ""
         self._report, self._unread = Report(), b""
-        self._ending = ""  # how the process has ended
         self._heard_at, self._check_at, self._kill_at = math.inf, 0.0, math.inf
-        self._claims: Fences | None = None  # at the start of the current silence
-        self._remote: RemoteSession | None = None
+        self._remote: RemoteSession | None = None  # during a silence
 
-    def run(self) -> None:
+    def run(self) -> tuple[str, int]:
+        """Return an error and an exit code, as in `Report`. Both are empty if no job was interrupted."""
         try:
-            self._run_process()
+            code = self._run_process()
+            ending = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
         except OSError as error:  # such as too many processes or open files
-            self._ending = f"could not be started: {error}"
-        finally:
-            if self._remote:
-                self._remote.close()
+            ending = f"could not be started: {error}"
+        self._end_silence()
         if self.kill_reason:
             counts = []
             for session in self._report.sessions:
                 with contextlib.closing(RemoteSession(session)) as remote:
                     counts.append(remote.end())
-            result = (
-                "its sessions will expire" if None in counts else f"requeued: {sum(filter(None, counts))}"
-            )
-            self._ending = f"was killed, because {self.kill_reason} ({result})"
-
-    def failure(self) -> Failure | None:
-        """Return None if the process has finished its jobs, or was stopped before it had any."""
+            requeued = sum(filter(None, counts))
+            result = "its sessions will expire" if None in counts else f"requeued: {requeued}"
+            ending = f"was killed, because {self.kill_reason} ({result})"
         if self._report.phase is Phase.ENDED:
-            return self._report.failure
+            return self._report.error, self._report.code
         if self.has_loaded:
-            return Failure(f"{self.name} {self._ending}", None)
+            return f"{self.name} {ending}", Exit.OK
         if self._supervisor.is_stopping:
-            return None
-        code = None if self._settings.is_restart else Exit.USAGE
-        return Failure(f"cannot load {self._settings.handler}: {self.name} {self._ending}", code)
+            return "", Exit.OK
+        return f"{self.name} {ending} while it loaded {self._supervisor.settings.handler}", Exit.USAGE
 
-    def _run_process(self) -> None:
+    def _run_process(self) -> int:
         descendants, environment = tag_descendants(dict(os.environ))
         with contextlib.ExitStack() as stack:
             source, sink = os.pipe()
@@ -172,7 +149,7 @@ class _Child:
             os.set_blocking(source, False)
             # Closing the lifeline kills the descendants, and waits for them.
             lifeline = stack.enter_context(contextlib.closing(start_lifeline(descendants)))
-            arguments = str(sink), msgspec.json.encode(self._settings).decode()
+            arguments = str(sink), msgspec.json.encode(self._supervisor.settings).decode()
             process = lifeline.start(
                 # With -P, no file in the working directory shadows a module that raftcoord imports.
                 [sys.executable, "-P", "-m", "raftcoord.cli.worker.process", *arguments],
@@ -181,7 +158,7 @@ class _Child:
                 stdin=subprocess.DEVNULL,
                 process_group=0,  # Ctrl-C must not reach the jobs' subprocesses
             )
-            self.name = f"worker process {process.pid}"
+            self.name = f"raftcoord: worker process {process.pid}"
             self._supervisor.pids.add(process.pid)
             try:
                 self._watch(process, source)
@@ -191,7 +168,7 @@ class _Child:
                 code = process.wait()
                 self._supervisor.pids.discard(process.pid)
             self._read(source)
-            self._ending = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
+            return code
 
     def _watch(self, process: subprocess.Popen[bytes], source: int) -> None:
         """Return once the process has exited, or must be killed."""
@@ -206,12 +183,14 @@ class _Child:
                 signalled_as = self.has_loaded
                 if self._report.phase is not Phase.ENDED:
                     process.terminate()
-            now = time.monotonic()
-            if self._report.phase is Phase.STUCK or (self._is_blocked(now) and not self._read(source)):
+            now, phase = time.monotonic(), self._report.phase
+            is_late = now >= min(self._kill_at, self._supervisor.kill_at)
+            has_hung_job = phase is Phase.STUCK or (is_late and phase is Phase.REPLACING)
+            if has_hung_job or (self._is_blocked(now) and not self._read(source)):
                 self.kill_reason = "a job ran on without its claim"
                 process.send_signal(signal.SIGQUIT)  # prints the stack of each thread
                 time.sleep(TICK_S)
-            elif now >= min(self._kill_at, self._supervisor.kill_at):
+            elif is_late:
                 self.kill_reason = "its jobs did not finish in time"
 
     def _read(self, source: int) -> bool:
@@ -222,10 +201,13 @@ class _Child:
                 data += os.read(source, _READ_BYTES)
         if not data:
             return False
-        self._heard_at, self._claims = time.monotonic(), None
+        self._end_silence()
+        self._heard_at = time.monotonic()
         *lines, self._unread = (self._unread + data).split(b"\n")
         for line in filter(None, lines):
-            self._report = msgspec.json.decode(line, type=Report)
+            previous, self._report = self._report, msgspec.json.decode(line, type=Report)
+            if previous.phase < self._report.phase is Phase.REPLACING:
+                _say(f"{self.name} has a hung job, and will be replaced after its other jobs")
             self.has_loaded |= self._report.phase is not Phase.ENDED
             waits_s = {Phase.REPLACING: self._supervisor.grace_s, Phase.ENDED: _EXIT_S}
             self._kill_at = min(self._kill_at, self._heard_at + waits_s.get(self._report.phase, math.inf))
@@ -238,23 +220,16 @@ class _Child:
         none, its claim has ended just before, perhaps by the job's own `ack`, so the job gets the grace.
         """
         silent_s = now - self._heard_at
-        session = next((each for each in self._report.sessions if each.queues), None)
-        if (
-            silent_s < _SILENT_AFTER_S
-            or now < self._check_at
-            or not session
-            or self._report.phase is Phase.ENDED
-        ):
+        if silent_s < _SILENT_AFTER_S or now < self._check_at or self._report.phase is Phase.ENDED:
+            return False
+        if not (sessions := [each for each in self._report.sessions if each.queues]):
             return False
         self._check_at = now + _SILENT_AFTER_S
-        if self._remote and self._remote.session != session:
+        remote = self._remote = self._remote or RemoteSession(sessions[0])
+        is_lost = remote.has_lost_claim() or (remote.claims == {} and silent_s >= self._supervisor.grace_s)
+        return is_lost and silent_s >= HUNG_AFTER_S
+
+    def _end_silence(self) -> None:
+        if self._remote:
             self._remote.close()
             self._remote = None
-        self._remote = self._remote or RemoteSession(session)
-        if self._claims is None:
-            self._claims = self._remote.claims()
-        elif silent_s >= HUNG_AFTER_S:
-            return bool(
-                self._remote.has_lost(self._claims) if self._claims else silent_s >= self._supervisor.grace_s
-            )
-        return False

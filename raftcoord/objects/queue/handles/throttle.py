@@ -19,25 +19,22 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.fencing.context import fenced_by
 from raftcoord.client.states import ClientState
 from raftcoord.objects.limit.handle import RateLimit
-from raftcoord.objects.limit.operations import GiveBack, GiveBackMapped
+from raftcoord.objects.limit.operations import GiveBackMapped
 from raftcoord.protocol.errors import Code, LimitReached, RaftcoordError
 
 _GIVE_BACK_TIMEOUT_S: Final = 1.0
 
 
 class Throttle:
-    """One worker's permit. Use it on the event loop.
-
-    Attributes:
-        must_wait: an item was requeued for lack of a permit, so `wait` must precede the next claim.
-    """
+    """One worker's permit. Use it on the event loop."""
 
     def __init__(self, rate: object, client: AsyncClientBase) -> None:
         if not isinstance(limit := getattr(rate, "_aio", rate), RateLimit):
             raise TypeError(f"rate must be a RateLimit, not {type(rate).__qualname__}")
         if limit.client is not client:
             raise ValueError("rate must use the same client as the queue, and be of the same API")
-        self._limit, self._client, self.must_wait = limit, client, False
+        self._limit, self._client = limit, client
+        self.must_wait = False  # an item was requeued for lack of a permit
         self._permit: int | None = None  # the result of `Take`
         self._is_void = False
 
@@ -81,8 +78,6 @@ class Throttle:
         """Return the permit, if the worker has waited for one and then found no item."""
         if self._permit is None:
             return
-        operation: GiveBack = GiveBackMapped(self._limit._key, 1, self._permit, self._limit._bucket)
-        if self._client._is_unsupported(GiveBackMapped):
-            operation = GiveBack(self._limit._key, 1, self._permit)
+        operation = GiveBackMapped(self._limit._key, 1, self._permit, self._limit._bucket)
         with contextlib.suppress(RaftcoordError), fenced_by(()):  # the permit then stays taken, which is safe
             await self._client.request(operation, _GIVE_BACK_TIMEOUT_S)
