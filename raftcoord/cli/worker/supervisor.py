@@ -45,7 +45,6 @@ class Supervisor:
         self._code = Exit.OK
         self._has_failed = threading.Lock()  # taken by the thread that prints the permanent error
 
-    @property
     def is_stopping(self) -> bool:
         return self.stopped_at < math.inf
 
@@ -53,7 +52,7 @@ class Supervisor:
         """Return the exit code once all processes have ended."""
         with _handle_signals(self._on_signal), ThreadPoolExecutor(processes) as pool:
             slots = [pool.submit(self._keep_running) for _ in range(processes)]
-            while not self.is_stopping and not wait(slots, TICK_S, FIRST_EXCEPTION).done:
+            while not self.is_stopping() and not wait(slots, TICK_S, FIRST_EXCEPTION).done:
                 self._reap_orphans()
             self._stop()
             if not self._has_failed.locked():
@@ -68,7 +67,7 @@ class Supervisor:
         self._stop()
 
     def _stop(self) -> None:
-        if not self.is_stopping:
+        if not self.is_stopping():
             self.stopped_at = time.monotonic()
             self.kill_at = self.stopped_at + self.grace_s
 
@@ -82,7 +81,7 @@ class Supervisor:
 
     def _keep_running(self) -> None:
         has_run, backoff = False, Backoff(SystemRng(), _RESTART_FIRST_S, _RESTART_LONGEST_S)
-        while not self.is_stopping:
+        while not self.is_stopping():
             child, started_at = _Child(self), time.monotonic()
             error, code = child.run()
             # Once the application has run, a failed import is more likely an outage than a mistake.
@@ -92,7 +91,7 @@ class Supervisor:
                     self._stop()
                     _say(error)
                 return
-            if self.is_stopping:
+            if self.is_stopping():
                 if error:
                     self._code = self._code or Exit.NO
                     _say(error)
@@ -102,7 +101,7 @@ class Supervisor:
                 backoff.reset()
             restart_at = time.monotonic() + (delay_s := backoff.next_s())
             _say(f"{error or f'{child.name} has stopped'}; restarting in {delay_s:.1f} s")
-            while not self.is_stopping and time.monotonic() < restart_at:
+            while not self.is_stopping() and time.monotonic() < restart_at:
                 time.sleep(TICK_S)
 
 
@@ -136,7 +135,7 @@ class _Child:
             return self._report.error, self._report.code
         if self.has_loaded:
             return f"{self.name} {ending}", Exit.OK
-        if self._supervisor.is_stopping:
+        if self._supervisor.is_stopping():
             return "", Exit.OK
         return f"{self.name} {ending} while it loaded {self._supervisor.settings.handler}", Exit.USAGE
 
@@ -179,7 +178,7 @@ class _Child:
                 return
             self._read(source)
             # The application may have had its own handler for a signal that came during the import.
-            if self._supervisor.is_stopping and signalled_as != self.has_loaded:
+            if self._supervisor.is_stopping() and signalled_as != self.has_loaded:
                 signalled_as = self.has_loaded
                 if self._report.phase is not Phase.ENDED:
                     process.terminate()

@@ -8,7 +8,7 @@ import pytest
 from raftcoord.cli.app import cli, run
 
 SECTIONS = {
-    "Data": "variable queue topic event lock multilock rwlock semaphore schedule ls rm",
+    "Data": "variable queue topic event lock multilock rwlock semaphore schedule worker ls rm",
     "Cluster": "serve init http status top ui member quota end-session upgrade verify bench backup restore"
     " recover copy-from",
     "Security": "auth token",
