@@ -1,11 +1,12 @@
 """`raftcoord worker`: runs a Python function for each item of a queue, in supervised processes."""
 
 import os
+import sys
 from typing import Any, Final
 
 import click
 
-from raftcoord.cli.exits import reject_on_windows
+from raftcoord.cli.exits import Exit, reject_on_windows
 from raftcoord.cli.options import Duration, address_option, cluster_addresses, root_option
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT, address_from_environment
 
@@ -54,8 +55,9 @@ def worker(processes: int, grace: float, **options: Any) -> int:
     remaining jobs are killed, and requeued without counting a delivery.
     """
     reject_on_windows("`raftcoord worker` runs")
-    from raftcoord.cli.worker.messages import Settings  # `raftcoord --help` imports every command
-    from raftcoord.cli.worker.supervisor import Supervisor
+    if sys.platform == "win32":  # for the type checker
+        return Exit.NO
+    from raftcoord.cli.worker import messages, supervisor  # `raftcoord --help` imports every command
 
     if bool(options["queues"]) == bool(options["queue_from"]):
         raise click.UsageError("pass either --queue NAME or --queue-from MODULE:NAME")
@@ -63,4 +65,4 @@ def worker(processes: int, grace: float, **options: Any) -> int:
         os.environ[ADDRESS_ENVIRONMENT] = ",".join(cluster_addresses())
     if (namespace := root_option("namespace")) is not None:
         os.environ[NAMESPACE_ENVIRONMENT] = namespace
-    return Supervisor(Settings(**options), grace).run(processes)
+    return supervisor.Supervisor(messages.Settings(**options), grace).run(processes)
