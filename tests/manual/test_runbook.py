@@ -35,6 +35,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "systemctl disable ": "simulated hosts never start the service automatically",
     "systemctl daemon-reload": "`test_systemd_service.py` runs it",
     "docker ": "`make test-containers` runs the Docker guide",
+    "raftcoord worker": "`test_cli_worker.py` runs it",
     "kubectl ": "`test_pods.py` runs it, in `make package`",
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
     "helm ": "`test_pods.py` runs it, in `make package`",
