@@ -314,6 +314,7 @@ async def test_lost_lock_with_fenced_true_stops_its_client_after_its_task_has_en
         await asyncio.gather(start())
         await variable.add()
         await lose_session(client)
+        gc.collect()  # the application has no reference to the lock, its task or its session
         assert (await outcome(variable.add()), await variable.get()) == (LockLost, 1)
 
 
