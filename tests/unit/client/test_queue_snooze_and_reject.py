@@ -307,3 +307,24 @@ async def test_call_that_has_raised_does_not_count_as_forgotten(arguments):
             with pytest.raises((ValueError, TypeError)):
                 await claim.snooze(*arguments)
         assert await jobs.unfinished() == 0
+
+
+@pytest.mark.parametrize("form", ["blocking"])
+@pytest.mark.parametrize("method", ["nack", "snooze", "reject"])
+async def test_blocking_call_that_loses_a_race_with_ack_does_not_count_as_forgotten(rig, method, monkeypatch):
+    def race():
+        def ack_first(coroutine):
+            monkeypatch.undo()
+            with contextlib.closing(coroutine):
+                claim.ack()  # as by another thread, before the event loop starts the other call
+                return queue.client.run(coroutine)
+
+        claim = queue.claim()
+        monkeypatch.setattr(type(queue.client), "run", staticmethod(ack_first))
+        with pytest.raises(NotHolder):
+            getattr(claim, method)("1h")
+
+    await rig.fill(1)
+    queue = rig.queue()
+    await asyncio.to_thread(race)
+    assert await rig.left() == {}
