@@ -44,7 +44,7 @@ def ask(client: raftcoord.Client, on_lost: Callable[[], object], timeout: float 
     return make_grant(lock) if lock.acquire(timeout=timeout) else None
 
 
-def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
+def run_at(peer: Peer, acquire: Acquire, *command: str, ttl: float = 10.0, kill_after: float = 1.0) -> int:
     """Run a command under a lock granted by `peer`."""
     context = click.Context(click.Command("lock"))
     context.params["address"] = peer.address
@@ -55,8 +55,8 @@ def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
             what="lock 'n'",
             env_prefix="RAFTCOORD_LOCK",
             timeout=20.0,
-            ttl=10.0,
-            kill_after=1.0,
+            ttl=ttl,
+            kill_after=kill_after,
         )
 
 
@@ -89,20 +89,24 @@ def test_cli_lock_keeps_waiting_across_session_loss() -> None:
     call(peer.__aexit__(None, None, None))
 
 
-def test_cli_lock_stops_its_command_early_if_the_session_is_not_renewed() -> None:
-    released: list[int] = []
-
+@pytest.mark.parametrize(
+    ("ttl_s", "kill_after_s", "cluster_ttl_ms"), [(10, 2, 12_500), (10, 60, 15_000), (2, 2, 3000)]
+)
+def test_cli_lock_renews_by_its_ttl_while_the_cluster_adds_the_grace_period(
+    ttl_s: float, kill_after_s: float, cluster_ttl_ms: int
+) -> None:
     def acquire(client: raftcoord.Client, *_: object) -> Grant:
-        async def miss_renewals() -> None:
+        async def read_session() -> tuple[float, float]:
             session = client.aio.core.session
-            session.expires_at = client.aio.clock.now() + 1.5
+            return session.ttl_s, session.expires_at - client.aio.clock.now()
 
-        client.run(miss_renewals())
-        return Grant({}, released.append)
+        own_ttl_s, left_s = client.run(read_session())
+        assert own_ttl_s == pytest.approx(ttl_s), "keepalives and failure detection follow this TTL"
+        assert left_s < ttl_s
+        return Grant({}, lambda status: None)
 
-    peer = Peer()
+    peer = Peer(hello=lambda _, options: welcome(ttl_ms=options["ttl_ms"]))
     call(peer.__aenter__())
-    with pytest.raises(CommandError, match="lock 'n' was lost"):
-        run_at(peer, acquire, "sleep", "1")
-    assert released == [], "a stopped command's status must not acknowledge a claim"
+    assert run_at(peer, acquire, "true", ttl=ttl_s, kill_after=kill_after_s) == 0
+    assert peer.hellos[0]["ttl_ms"] == cluster_ttl_ms
     call(peer.__aexit__(None, None, None))
