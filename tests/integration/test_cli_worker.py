@@ -57,6 +57,15 @@ def hold_gil(claim):
         time.sleep(0.05)
     hang(claim, ctypes.PyDLL(None).sleep)
 
+def nap(claim):
+    time.sleep(1)
+    report(claim)
+
+def need_lock(claim):
+    time.sleep(1)
+    with raftcoord.Lock("account"):
+        report(claim)
+
 def busy(claim):
     ctypes.PyDLL(None).sleep(4)
     report(claim)
@@ -87,6 +96,7 @@ def no_argument():
 
 number = 1
 blocking_queue = raftcoord.Queue("jobs")
+blocking_limit = raftcoord.RateLimit("api", 1, per="1s")
 """
 RUN = "app:handle --queue jobs"
 
@@ -235,6 +245,29 @@ def test_neighbor_of_a_hung_job_is_requeued_uncounted(workers, job, grace):
 
 
 @slow
+@pytest.mark.parametrize(
+    ("neighbor", "job", "delay"), [("nap", "hold_gil", "10ms"), ("need_lock", "hang", "4s")]
+)
+def test_neighbor_that_times_out_with_a_hung_job_is_not_dead_lettered(workers, neighbor, job, delay):
+    # The delay is long enough for the replacement process to get both retries.
+    jobs = Queue("jobs", deliveries_max=2, dead_letter="failed", time_limit="3s", retry_delay=delay)
+    jobs.put_many([neighbor, job])
+    workers.write("", "gate")
+    workers.start(f"{RUN} --concurrency 4")
+    jobs.join(timeout=WITHIN_S)
+    assert left("failed") == [(job, 0)]
+
+
+@slow
+def test_frozen_process_is_replaced(workers):
+    fill("hang", time_limit="3s")
+    workers.start(RUN)
+    os.kill(event()[2], signal.SIGSTOP)
+    workers.wait_for("a job ran on without its claim, and the process was busy or frozen")
+    assert not Lock("account").locked()
+
+
+@slow
 @pytest.mark.parametrize("time_limit", ["3s", "100ms"])  # the second passes before the supervisor looks
 def test_worker_replaces_an_async_job_that_blocks_the_event_loop(workers, time_limit):
     fill("job", time_limit=time_limit)
@@ -307,13 +340,15 @@ def test_worker_needs_an_address(raftcoord):
     ("arguments", "text"),
     [
         ("ap:handle --queue jobs --processes 3", "No module named 'ap'"),
+        ("app.py:handle --queue jobs", "without `.py`"),
         ("./app.py --queue jobs", "invalid format"),
         ("app:handel --queue jobs", "no attribute 'handel'"),
         ("app:number --queue jobs", "must be given a function, not int"),
         ("app:no_argument --queue jobs --processes 2", "must take one argument"),
         ("app:generator --queue jobs", "is a generator"),
-        ("app:handle --queue-from app:number", "needs a Queue or QueueGroup of raftcoord, not 1"),
-        ("app:block_loop --queue-from app:blocking_queue", "of raftcoord.aio, not <Queue"),
+        ("app:handle --queue-from app:number", "needs a raftcoord.Queue or QueueGroup, not int"),
+        ("app:block_loop --queue-from app:blocking_queue", "an async handler needs a raftcoord.aio.Queue"),
+        ("app:block_loop --queue jobs --rate-from app:blocking_limit", "both from raftcoord.aio"),
         ("app:handle --queue jobs --rate-from app:number", "must be a RateLimit"),
         ("exits:handle --queue jobs", "DATABASE_URL is not set"),
         ("dies:handle --queue jobs", "exited with code 7"),
@@ -338,7 +373,20 @@ def test_error_in_the_application_gets_one_traceback(workers):
     workers.write("import no_such_module")
     assert workers.start(f"{RUN} --processes 3").wait(WITHIN_S) == 2
     assert workers.stderr.count('app.py", line 1') == 1
-    assert "cannot load app:handle: ModuleNotFoundError" in workers.stderr
+    assert workers.stderr.count('File "') == 1  # no frames of the import system
+    assert workers.stderr.endswith("app:handle: ModuleNotFoundError: No module named 'no_such_module'\n")
+
+
+def test_worker_reports_an_import_that_does_not_end(tmp_path, monkeypatch, capfd):
+    from raftcoord.cli.worker import messages, supervisor  # not on Windows
+
+    (tmp_path / "app.py").write_text("import time; time.sleep(600)")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(supervisor, "_SLOW_LOAD_S", 0)
+    command = supervisor.Supervisor(messages.Settings("app:handle", 1, ("jobs",), None, None), WITHIN_S)
+    monkeypatch.setattr(supervisor, "_say", lambda text: (print(text), command._stop()))
+    assert command.run(1) == 0
+    assert capfd.readouterr().out.count("is still loading app:handle") == 1
 
 
 @slow

@@ -12,4 +12,6 @@ Invariants:
      session expires: that counts the deliveries, and spaces them.
   5. The supervisor never imports the application, and connects only if a process is silent or was killed.
   6. An error that a restart would only repeat ends the command, and is printed once.
+  7. The replacement of a killed process runs suspects alone (`batch.py`), even after a timeout. Otherwise a
+     job that has timed out behind the hung job would be retried with it, until both are dead-lettered.
 """

@@ -17,6 +17,7 @@ class Settings(Struct, frozen=True):
     queues: tuple[str, ...]
     queue_from: str | None
     rate_from: str | None
+    is_replacement: bool = False  # of a process that was killed for a hung job
 
 
 class Phase(IntEnum):

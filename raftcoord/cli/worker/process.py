@@ -16,9 +16,10 @@ import os
 import pkgutil
 import signal
 import sys
+import time
 import traceback
-from collections.abc import Buffer
-from typing import Any, Final
+from collections.abc import Buffer, Sequence
+from typing import Any, Final, override
 
 import msgspec
 
@@ -30,9 +31,12 @@ from raftcoord.cli.worker.messages import HUNG_AFTER_S, TICK_S, Phase, Report, S
 from raftcoord.client.addresses import address_from_environment, namespace_from_environment
 from raftcoord.client.client import AsyncClientBase, registry
 from raftcoord.client.current.target import Target
+from raftcoord.client.deadline import Deadline
 from raftcoord.client.process import green
+from raftcoord.objects.queue.handles.batch import Isolation, _isolation_by_client
 from raftcoord.objects.queue.handles.validity import ClaimState, watch
 from raftcoord.objects.queue.handles.work import Worker
+from raftcoord.objects.queue.operations import Claimed
 from raftcoord.protocol.errors import NotConnected, Rejected
 from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
@@ -42,6 +46,23 @@ assert sys.platform != "win32"  # the command refuses to run there
 
 _LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(process)d %(name)s %(message)s"
 _OWN_PACKAGES: Final = frozenset({"__main__", "asyncio", "importlib", "pkgutil", "raftcoord"})
+_STRICT_ISOLATION_S: Final = 600.0  # twice the longest retry backoff
+
+
+class _StrictIsolation(Isolation):
+    """Runs every suspect alone (invariant 7). It expires, because ordinary timeouts then stall other jobs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._expires_at = time.monotonic() + _STRICT_ISOLATION_S
+
+    @override
+    async def split(
+        self, granted: Sequence[Claimed], states: Sequence[ClaimState], position: int, deadline: Deadline
+    ) -> int:
+        kept = await super().split(granted, states, position, deadline)
+        states[0].runs_alone |= position == 0 and time.monotonic() < self._expires_at
+        return kept
 
 
 class _Process:
@@ -81,7 +102,10 @@ class _Process:
         if names := self._settings.queues:
             queue = api.Queue(names[0]) if len(names) == 1 else api.QueueGroup(names)
         if not isinstance(queue, api.Queue | api.QueueGroup):
-            raise TypeError(f"this handler needs a Queue or QueueGroup of {api.__name__}, not {queue!r:.60}")
+            kind = "an async" if api is aio else "a blocking"
+            prefix = "aio." if isinstance(queue, aio.Queue | aio.QueueGroup) else ""
+            found = prefix + type(queue).__name__
+            raise TypeError(f"{kind} handler needs a {api.__name__}.Queue or QueueGroup, not {found}")
         if rate is None and self._settings.rate_from:
             raise TypeError("rate must be a RateLimit, not None")
         own = Target(queue.client.address, queue.client.namespace)
@@ -89,6 +113,8 @@ class _Process:
         if given.is_other_cluster(own) or given.namespace != own.namespace:
             raise ValueError(f"the application's client uses {own}, but the command uses {given}")
         self._handle = getattr(queue, "_aio", queue)
+        if self._settings.is_replacement:
+            _isolation_by_client[self._handle.client] = _StrictIsolation()
         for signum in signal.SIGTERM, signal.SIGINT:
             previous = signal.signal(signum, lambda *_: self._handle._stop.trip()) or signal.SIG_DFL
             # Otherwise a job's forked child would ignore `terminate()`.
@@ -105,9 +131,13 @@ class _Process:
             code = Exit.USAGE
         what = f"{'load' if is_loading else 'run'} {self._settings.handler}"
         text = sanitize_error(f"raftcoord: cannot {what}: {type(error).__name__}: {error}")
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
-        if isinstance(error, Exception) and {name.partition(".")[0] for name in modules} - _OWN_PACKAGES:
-            text = "".join(traceback.format_exception(error)) + text  # the application has raised it
+        trace = error.__traceback__
+        while trace and trace.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _OWN_PACKAGES:
+            trace = trace.tb_next
+        if trace and isinstance(error, Exception):  # the application has raised it
+            text = "".join(traceback.format_exception(type(error), error, trace)) + text
+        elif is_loading and isinstance(error, ModuleNotFoundError):
+            text += f". Name a module in {os.getcwd()} or on PYTHONPATH, without `.py`"
         self._send(Phase.ENDED, text, code)
 
     async def _start_reports(self) -> None:

@@ -26,6 +26,7 @@ assert sys.platform != "win32"  # the command refuses to run there
 _RESTART_FIRST_S: Final = 0.5
 _RESTART_LONGEST_S: Final = 30.0  # a process that lasts this long also resets the delay
 _SILENT_AFTER_S: Final = 0.5  # and between the checks of a silent process
+_SLOW_LOAD_S: Final = 30.0  # an import that takes this long is reported
 _EXIT_S: Final = 5.0  # for exit handlers, and threads that the application has left running
 _SAME_SIGNAL_S: Final = 0.25  # `timeout` and other wrappers signal both their child and its process group
 _READ_BYTES: Final = 65536
@@ -81,8 +82,9 @@ class Supervisor:
 
     def _keep_running(self) -> None:
         has_run, backoff = False, Backoff(SystemRng(), _RESTART_FIRST_S, _RESTART_LONGEST_S)
+        settings = self.settings
         while not self.is_stopping():
-            child, started_at = _Child(self), time.monotonic()
+            child, started_at = _Child(self, settings), time.monotonic()
             error, code = child.run()
             # Once the application has run, a failed import is more likely an outage than a mistake.
             if code and (child.has_loaded or not has_run):
@@ -97,6 +99,7 @@ class Supervisor:
                     _say(error)
                 return
             has_run |= child.has_loaded
+            settings = msgspec.structs.replace(settings, is_replacement=bool(child.kill_reason))
             if child.kill_reason or time.monotonic() - started_at > _RESTART_LONGEST_S:
                 backoff.reset()
             restart_at = time.monotonic() + (delay_s := backoff.next_s())
@@ -108,8 +111,8 @@ class Supervisor:
 class _Child:
     """One worker process, from its start until its sessions are dealt with."""
 
-    def __init__(self, supervisor: Supervisor) -> None:
-        self._supervisor = supervisor
+    def __init__(self, supervisor: Supervisor, settings: Settings) -> None:
+        self._supervisor, self._settings = supervisor, settings
         self.name, self.has_loaded, self.kill_reason = "raftcoord: a worker process", False, ""
         self._report, self._unread = Report(), b""
         self._heard_at, self._check_at, self._kill_at = math.inf, 0.0, math.inf
@@ -137,7 +140,7 @@ class _Child:
             return f"{self.name} {ending}", Exit.OK
         if self._supervisor.is_stopping():
             return "", Exit.OK
-        return f"{self.name} {ending} while it loaded {self._supervisor.settings.handler}", Exit.USAGE
+        return f"{self.name} {ending} while it loaded {self._settings.handler}", Exit.USAGE
 
     def _run_process(self) -> int:
         descendants, environment = tag_descendants(dict(os.environ))
@@ -148,7 +151,7 @@ class _Child:
             os.set_blocking(source, False)
             # Closing the lifeline kills the descendants, and waits for them.
             lifeline = stack.enter_context(contextlib.closing(start_lifeline(descendants)))
-            arguments = str(sink), msgspec.json.encode(self._supervisor.settings).decode()
+            arguments = str(sink), msgspec.json.encode(self._settings).decode()
             process = lifeline.start(
                 # With -P, no file in the working directory shadows a module that raftcoord imports.
                 [sys.executable, "-P", "-m", "raftcoord.cli.worker.process", *arguments],
@@ -172,6 +175,7 @@ class _Child:
     def _watch(self, process: subprocess.Popen[bytes], source: int) -> None:
         """Return once the process has exited, or must be killed."""
         signalled_as: bool | None = None
+        warn_at = time.monotonic() + _SLOW_LOAD_S
         while not self.kill_reason:
             time.sleep(TICK_S)
             if process.poll() is not None:
@@ -183,10 +187,18 @@ class _Child:
                 if self._report.phase is not Phase.ENDED:
                     process.terminate()
             now, phase = time.monotonic(), self._report.phase
+            if phase is Phase.LOADING and now >= warn_at:
+                warn_at = math.inf
+                _say(
+                    f"{self.name} is still loading {self._settings.handler}. If the module runs a worker loop"
+                    ' when it is imported, move the loop under `if __name__ == "__main__":`'
+                )
             is_late = now >= min(self._kill_at, self._supervisor.kill_at)
             has_hung_job = phase is Phase.STUCK or (is_late and phase is Phase.REPLACING)
             if has_hung_job or (self._is_blocked(now) and not self._read(source)):
                 self.kill_reason = "a job ran on without its claim"
+                if not has_hung_job:
+                    self.kill_reason += ", and the process was busy or frozen"
                 process.send_signal(signal.SIGQUIT)  # prints the stack of each thread
                 time.sleep(TICK_S)
             elif is_late:

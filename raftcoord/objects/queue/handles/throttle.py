@@ -32,7 +32,10 @@ class Throttle:
         if not isinstance(limit := getattr(rate, "_aio", rate), RateLimit):
             raise TypeError(f"rate must be a RateLimit, not {type(rate).__qualname__}")
         if limit.client is not client:
-            raise ValueError("rate must use the same client as the queue, and be of the same API")
+            raise ValueError(
+                "rate must use the same client as the queue: create both from raftcoord, or both from"
+                " raftcoord.aio, with the same client="
+            )
         self._limit, self._client = limit, client
         self.must_wait = False  # an item was requeued for lack of a permit
         self._permit: int | None = None  # the result of `Take`
