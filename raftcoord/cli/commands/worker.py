@@ -7,7 +7,7 @@ from typing import Any, Final
 import click
 
 from raftcoord.cli.exits import Exit, reject_on_windows
-from raftcoord.cli.options import Duration, address_option, cluster_addresses, root_option
+from raftcoord.cli.options import Duration, ObjectName, address_option, cluster_addresses, root_option
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT, address_from_environment
 
 _EPILOG: Final = """\b
@@ -26,7 +26,14 @@ Exit codes:
 
 @click.command(epilog=_EPILOG)
 @click.argument("handler", metavar="MODULE:FUNCTION")
-@click.option("--queue", "queues", metavar="NAME", multiple=True, help="A queue to work on. Can be repeated.")
+@click.option(
+    "--queue",
+    "queues",
+    type=ObjectName(),
+    metavar="NAME",
+    multiple=True,
+    help="A queue to work on. Can be repeated.",
+)
 @click.option(
     "--queue-from",
     metavar="MODULE:NAME",
