@@ -45,7 +45,7 @@ class QueueApi:
         self._objects, self._scanner = ApiObjects(viewer), QueueScanner(viewer)
 
     async def queues(self, contains: str) -> dict[str, Any]:
-        """Return the queues whose name contains this text: stalled, blocked, failing, then the deepest."""
+        """Return the queues whose name contains this text: the unhealthy queues, then the deepest."""
         scan = await self._scanner.scan(contains)
         listing, shown = scan.listing, await self._viewer.with_all_clients(scan.queues[:QUEUE_ROWS_MAX])
         summaries, grouped, lengths = scan.summaries, scan.grouped, await self._dead_letter_counts(shown)

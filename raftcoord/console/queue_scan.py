@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import ObjectInfo
 from raftcoord.console.groups import GroupScanner, QueueGroups
-from raftcoord.console.queue_diagnosis import repeated_failures
+from raftcoord.console.queue_diagnosis import lacks_consumers, repeated_failures
 from raftcoord.console.texts import name_text
 from raftcoord.console.viewer import QUEUES_SCANNED_MAX, Listing, Viewer
 from raftcoord.objects.queue.operations import QueueSummary
@@ -26,7 +26,7 @@ class QueueScan(NamedTuple):
 
     Attributes:
         listing: all queues, whether they match the filter or not.
-        queues: the matching queues that were read just now: stalled, blocked, failing, then the deepest.
+        queues: the matching queues that were read just now: the unhealthy queues, then the deepest.
         summaries: the latest summary of each matching queue that has been read.
         grouped: the groups of those that have parked items.
         matches: the number of matching queues.
@@ -58,6 +58,14 @@ class QueueScanner:
         listing = listing or await viewer.objects(kind="queue", rows_max=QUEUES_SCANNED_MAX)
         lengths: dict[Name, int] = {info.name: info.length or 0 for info in listing.objects}
 
+        dead = {info.dead_letters for info in listing.objects}
+
+        def severity(name: Name) -> tuple[int, ...]:
+            summary = self._summaries.get(name, QueueSummary())
+            return _severity(
+                summary, self._grouped.get(name, QueueGroups(0)), needs_consumers=name not in dead
+            )
+
         def depth(info: ObjectInfo) -> tuple[int, bool]:
             dead_letters = 0 if info.dead_letters is None else lengths.get(info.dead_letters, 0)
             return lengths[info.name] + dead_letters, bool(info.holders or info.waiting)
@@ -65,7 +73,7 @@ class QueueScanner:
         matching = (info for info in listing.objects if wanted in name_text(info.name).casefold())
         found = {info.name: info for info in sorted(matching, key=depth, reverse=True)}
         turns = {name: place for place, name in enumerate(self._summaries)}
-        worst = sorted(found, key=self._severity, reverse=True)
+        worst = sorted(found, key=severity, reverse=True)
         chosen = {*worst[:QUEUE_ROWS_MAX], *list(found)[:QUEUE_ROWS_MAX]}
         others = [name for name in found if name not in chosen]
         others.sort(key=lambda name: (turns.get(name, -1), not found[name].holders))
@@ -78,16 +86,22 @@ class QueueScanner:
         self._grouped = grouped = await self._groups.scan(summaries)
         return QueueScan(
             listing,
-            [found[name] for name in sorted(names, key=self._severity, reverse=True)],
+            [found[name] for name in sorted(names, key=severity, reverse=True)],
             {name: summaries[name] for name in found if name in summaries},
             {name: grouped[name] for name in found if name in grouped},
             len(found),
         )
 
-    def _severity(self, name: Name) -> tuple[bool, int, int, int]:
-        """Rank stalled queues first, then blocked queues, each by the items held up, then failing queues."""
-        summary, groups = self._summaries.get(name, QueueSummary()), self._grouped.get(name, QueueGroups(0))
-        if summary.is_stalled:
-            return True, summary.ready + summary.parked, 0, 0
-        held_up = sum(group.parked for group in groups.blocked)
-        return False, held_up, repeated_failures(summary), summary.activity.get("no_success_ms", 0)
+
+def _severity(summary: QueueSummary, groups: QueueGroups, *, needs_consumers: bool) -> tuple[int, ...]:
+    """Rank stalled, then blocked queues, by the items held up; then failing, paused and consumerless."""
+    if summary.is_stalled:
+        return True, summary.ready + summary.parked
+    return (
+        False,
+        sum(group.parked for group in groups.blocked),
+        repeated_failures(summary),
+        summary.activity.get("no_success_ms", 0),
+        summary.is_paused,
+        needs_consumers and bool(lacks_consumers(summary)),
+    )

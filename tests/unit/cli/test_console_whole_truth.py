@@ -261,3 +261,54 @@ async def test_load_names_the_connections_of_the_web_ui(tmp_path: Path) -> None:
         await let_pass(2)
         names = {row.client.partition(" at ")[0] for row in (await viewer.usage()).clients}
     assert names == {"operator", "raftcoord-admin"}
+
+
+@pytest.mark.parametrize("trouble", ["paused", "no consumers"])
+async def test_shallow_queue_that_is_not_consumed_comes_before_deep_healthy_queues(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    monkeypatch.setattr(queue_scan, "QUEUE_ROWS_MAX", 2)
+    async with staged(tmp_path) as stage:
+        client = await stage.client("worker")
+        for name, depth in (("deep", 9), ("deeper", 12)):
+            healthy = aio.Queue[int](name, client=client, dead_letter="dead")
+            await healthy.put_many(range(depth))
+            await healthy.get()
+        await aio.Queue("dead", client=client).put_many(range(3))  # dead letters need no consumer
+        jobs = aio.Queue[int]("jobs", client=client)
+        await (jobs.pause() if trouble == "paused" else jobs.put(1))
+        rows = (await Api(await stage.viewer()).read_handlers["queues"](""))["rows"]
+        assert [row["name"] for row in rows[:3]] == ["jobs", "deeper", "deep"]
+
+
+async def test_worker_that_polls_is_not_missed_while_its_jobs_are_delayed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with staged(tmp_path) as stage:
+        jobs = aio.Queue[int]("jobs", client=await stage.client("w", session_ttl="1h"))
+        await jobs.put(1)
+        for _ in range(4):
+            await let_pass(22)
+            await (await jobs.claim()).snooze(20)
+        text = await printed(stage, capsys, "queue", "status", "jobs")
+        assert (text.startswith("No successes"), "No consumers" in text) == (True, False)
+        await let_pass(65)
+        assert "No consumers" in await printed(stage, capsys, "queue", "status", "jobs")
+
+
+async def test_top_names_a_failing_queue_and_counts_the_other_queues_by_state(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with staged(tmp_path) as stage:
+        client = await stage.client("w")
+        jobs = aio.Queue[int]("jobs", client=client, retry_delay=0)
+        await jobs.put(1)
+        for _ in range(5):
+            await (await jobs.claim()).nack()
+        text = await printed(stage, capsys, "top")
+        assert ("Queue jobs is failing. For details" in text, "queue (failing)" in text) == (True, True)
+        assert json.loads(await printed(stage, capsys, "top", "--json"))["stopped_queues"] == []
+        for name in ("mail", "post"):
+            await aio.Queue(name, client=client).put(1)
+            await aio.Queue(name, client=client).pause()
+        assert "is paused (others: 1 paused, 1 failing)." in await printed(stage, capsys, "top")

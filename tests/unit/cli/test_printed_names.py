@@ -76,3 +76,28 @@ async def test_listed_lock_is_found_or_refused(tmp_path: Path, capsys: pytest.Ca
                 else:
                     assert (code, out, "not a string" in err) == (2, "", True)
                     assert ("--namespace account COMMAND anna" in err) == (name != 7)
+
+
+@pytest.mark.parametrize("name", ["-mail", '["account", "anna"]', '"[7]"', ("shop", "mail")], ids=ascii)
+async def test_suggested_commands_act_on_the_queue_that_they_describe(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: Name
+) -> None:
+    async def follow(line: str) -> str:
+        words = shlex.split(line[line.index("raftcoord --address") :])[1:]
+        assert await asyncio.to_thread(run, words) == 0
+        return capsys.readouterr().out
+
+    def line_with(text: str, output: str) -> str:
+        return next(line for line in output.splitlines() if text in line)
+
+    async with staged(tmp_path) as stage:
+        jobs = aio.Queue[int](name, client=await stage.client("worker"))
+        await jobs.put(1)
+        claim = await jobs.claim()
+        await jobs.pause()
+        top = await follow(f"raftcoord --address {stage.server.config.listen} top")
+        details = line_with("queue status", top)
+        await follow(line_with("queue resume", await follow(details)))
+        await follow(line_with("--delay 1h", await follow(details)))
+        status = await jobs.status()
+        assert (status.is_paused, status.claimed, status.delayed, claim.value) == (False, 0, 1, 1)
