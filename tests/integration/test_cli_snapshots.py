@@ -39,7 +39,7 @@ pytestmark = pytest.mark.slow
 T = TypeVar("T")
 SNAPSHOT = Path(__file__).with_name("snapshots") / "cli.txt"
 # These run until they are stopped, print only measurements, or print a script of click's.
-WITHOUT_SNAPSHOT = {"serve", "http", "ui", "up", "demo", "bench", "completion"}
+WITHOUT_SNAPSHOT = {"serve", "worker", "http", "ui", "up", "demo", "bench", "completion"}
 # These show the state of each replica, or depend on it, so they start while the cluster is at rest.
 OBSERVERS = ("status", "top", "member list")
 OPERATORS = (*OBSERVERS, "init", "member", "verify", "upgrade", "backup", "token list", "auth")
