@@ -5,8 +5,10 @@ import contextlib
 import pytest
 
 from raftcoord import InconsistentOptions, LockLost, UnsupportedVersion, aio
+from raftcoord.objects.queue import operations as ops
 from raftcoord.objects.queue.replica import group_control
 from raftcoord.protocol.versions import THIS_RELEASE, Release
+from tests.support.queue_helpers import filled
 from tests.support.server_harness import serving
 
 
@@ -115,3 +117,22 @@ async def test_version_9_lists_a_group_and_names_the_upgrade_for_the_rest(tmp_pa
                 await call
         with pytest.raises(InconsistentOptions, match="raftcoord upgrade"):
             await aio.Queue("rejects", client=jobs.client, dead_letter="dead").put(1)
+
+
+@pytest.mark.parametrize("version", [10, 11])
+async def test_clearing_a_group_commits_no_steps_over_the_items_between_its_own(version):
+    async with filled(0, version, group_limit=9) as (peer, jobs):
+        for options in {"priority": 5}, {}, {"ttl": "1h"}, {"delay": "1h"}:
+            await jobs.put_many(range(30), **options)
+            await jobs.put("own", group="a", **options)
+            await jobs.put_many(range(30), **options)
+        assert (await jobs.clear_group("a"), await jobs.qsize()) == (4, 240)
+        assert len(peer.asked(ops.ClearGroup)) == (7 if version == 11 else 81)
+
+
+async def test_requeueing_a_group_commits_no_steps_over_other_dead_letters():
+    async with filled(0) as (peer, jobs):
+        await jobs.configure(deliveries_max=1, dead_letter="dead")
+        await fail(jobs, *[(number, "a" if number % 20 == 10 else "b") for number in range(40)])
+        assert (await jobs.requeue_dead_letters(group="a"), await values(jobs)) == (2, [10, 30])
+        assert len(peer.asked(ops.MoveGroup)) == 4
