@@ -12,11 +12,12 @@ from importlib import _bootstrap
 
 START_S = 240.0
 
-if sys.version_info < (3, 15):  # noqa: UP036  # where conda-forge lacks 3.15 for Windows; no test here uses these
+if sys.version_info < (3, 15):  # noqa: UP036  # where conda-forge lacks 3.15 for Windows; no test needs these
     import typing
 
     builtins.frozendict = type("frozendict", (), {})
     typing.TypeForm, typing.NoExtraItems = type, object()
+    sys.set_lazy_imports = sys.set_lazy_imports_filter = lambda _: None  # so every import stays eager
     os.environ["PIP_IGNORE_REQUIRES_PYTHON"] = "1"
 
 
