@@ -178,6 +178,8 @@ class Healing:
         was_admitted = bool(self._tracker.records_of(own_id))
         if host.lost_ids and not was_admitted and all(map(self._is_no_member, (own_id, *host.lost_ids))):
             return True
+        if not was_admitted and not host.lost_ids and self._is_superseded(host):
+            return True
         store = host.disk.store
         if host.view is None or not is_active(host.view) or VOTE_FLOOR_PATH in store.files:
             return False
@@ -198,6 +200,16 @@ class Healing:
     def _is_no_member(self, replica_id: str) -> bool:
         membership = self._world.operator.agreed_membership()
         return membership is not None and membership.is_settled and membership.find(replica_id) is None
+
+    def _is_superseded(self, host: CheckedHost) -> bool:
+        """Whether no request is left to admit a new host, as after a second `member replace`."""
+        operator = self._world.operator
+        if not host.join or operator.retries_rejections or not operator.is_done:
+            return False
+        membership = operator.agreed_membership()
+        return membership is not None and all(
+            each.peer_address != host.address for each in (*membership.members, *membership.expected)
+        )
 
     def _check_recover(self, incident: _Incident) -> None:
         if incident.has_data:
