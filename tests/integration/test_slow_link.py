@@ -16,13 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
+from jepsen_tests.releases import PREVIOUS, is_in_git_history, unpack
 from raftcoord import Client, Variable
 from raftcoord.protocol.addresses import parse_address
 from tests.support.gateway_process import GatewayProcess
 from tests.support.loopback import free_addresses
 
-PREVIOUS = list(PUBLISHED)[-1]
 FAST_S, SLOW_S = (30, 240) if os.environ.get("RAFTCOORD_TEST_FULL_SIZE") else (1, 22)
 ONE_WAY_S = 0.04
 WRITERS, VALUE = 4, bytes(1_000_000)
