@@ -207,9 +207,9 @@ class Healing:
         if not host.join or operator.retries_rejections or not operator.is_done:
             return False
         membership = operator.agreed_membership()
-        return membership is not None and all(
-            each.peer_address != host.address for each in (*membership.members, *membership.expected)
-        )
+        if membership is None or any(each.peer_address == host.address for each in membership.expected):
+            return False
+        return all(each.peer_address != host.address for each in membership.members)
 
     def _check_recover(self, incident: _Incident) -> None:
         if incident.has_data:
