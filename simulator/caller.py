@@ -184,7 +184,8 @@ class Caller:
         allowed_ms = min(
             step.timeout_ms or DEFAULT_TIMEOUT_MS_MIN, self.host.plan.timeout_ms, DEFAULT_TIMEOUT_MS_MIN
         )
-        if record.kind == "drain" and str(error).startswith("nothing was taken: the lost "):
+        is_batch_get = record.kind == "drain" and step.kind not in self._waits
+        if is_batch_get and str(error).startswith("nothing was taken: the lost "):
             return  # a call that must not block does not wait for the release of a lost lock
         is_patient = step.timeout_ms != 0 and record.kind not in _SHORT_TIMEOUT_CALLS
         if is_patient and elapsed_s < 0.9 * allowed_ms / 1000:
