@@ -3,13 +3,19 @@
 import asyncio
 import threading
 
+import msgpack
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import raftcoord
 from raftcoord import LockLost, aio
+from raftcoord.client.net import connection
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.pending_grants import Receipt
 from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.queue.handles.claim_handle import _items_in, _only_item_in
+from raftcoord.protocol.frames import FrameError, decode_payload
 from raftcoord.sync.thread_calls import CallLoop
 from tests.support.fake_replica import Peer, connected, lose_session, nothing, ok, scripted, threaded
 
@@ -132,3 +138,34 @@ async def test_abandoned_grant_is_undone_within_5_ms_without_a_wake_up(is_concur
     abandoned.is_accepted = False  # a second interrupt keeps its thread from waking the loop
     await asyncio.sleep(0.006)
     assert undone == [abandoned]
+
+
+def runs_of_one(**more_columns):
+    columns = {"deliveries": st.integers(1, 9), "headers": st.binary(), "keys": st.binary()} | more_columns
+    return st.fixed_dictionaries(
+        {
+            "queue": st.integers(0, 9),
+            "fence": st.integers(1, 2**63),
+            "values": st.tuples(st.binary()).map(list),
+        },
+        optional={name: st.tuples(column).map(list) for name, column in columns.items()}
+        | {"may_expire": st.just(True)},
+    )
+
+
+@given(runs_of_one(failures=st.lists(st.integers())))
+def test_single_claim_has_the_same_fields_as_in_a_batch(run):
+    assert [_only_item_in(run)] == list(_items_in(run))
+
+
+@given(st.lists(runs_of_one(), max_size=3))
+def test_claim_response_needs_only_the_fast_decoder(runs):
+    frame = msgpack.packb([7, 0, runs])
+    assert connection._decode_fast(frame) == tuple(decode_payload(frame)) == (7, 0, runs)
+
+
+@pytest.mark.parametrize("length", [5, 500])  # the decoder caches short keys
+def test_claim_response_with_a_malformed_key_is_a_framing_error(length):
+    frame = msgpack.packb([7, 0, [{"k" * length: 1}]]).replace(b"kk", b"\xff\xff")
+    with pytest.raises(FrameError):
+        connection.decode_message(frame)
