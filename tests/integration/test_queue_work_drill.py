@@ -197,7 +197,8 @@ def test_worker_in_the_manual_finishes_its_jobs_on_sigterm(page, tmp_path):
             [sys.executable, *arguments], cwd=tmp_path, env=environment, stdout=subprocess.PIPE
         ) as worker:
             try:
-                assert eventually(queue.claimed)
+                # A first claim may still be on its way to the worker, which would requeue it unstarted.
+                assert eventually(lambda: queue.unfinished() < 5000 and queue.claimed())
             finally:
                 worker.terminate()
             finished = len(re.findall(rb"done|downloaded", worker.communicate(timeout=WITHIN_S)[0]))
