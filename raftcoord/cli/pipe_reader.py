@@ -48,6 +48,9 @@ class PipeReader:
         self._is_lazy = False
         self._is_interrupted = False
         self._closed: asyncio.Future[None] | None = None
+        if self._pipe is not None:
+            # Resolve `_interrupt`'s lazy imports now: a signal handler cannot use one that it interrupts.
+            _unread_bytes(self._pipe)
 
     @contextlib.contextmanager
     def interrupted_if_unread(self) -> Iterator[None]:

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,38 @@ def test_cli_queue_get_keeps_unread_items_on_ctrl_c(cluster: LocalCluster, clien
         get.send_signal(signal.SIGINT)
         assert get.wait(60) == 130
     assert jobs.get(batch=True) == list(range(1, 100))
+
+
+SIGNAL_AT_IMPORT = """
+import signal, sys
+from raftcoord.cli import main
+
+class Interrupter:
+    module = sys.argv.pop(1)
+
+    def find_spec(self, name, *_):
+        if name == self.module:
+            self.module = None
+            signal.raise_signal(signal.SIGINT)
+
+sys.meta_path.insert(0, Interrupter())
+main()
+"""
+
+
+@pytest.mark.parametrize("module", ["array", "termios"])
+def test_cli_queue_get_handles_ctrl_c_during_an_import_that_its_handler_needs(cluster, client, module):
+    jobs = Queue(f"importing {module}", client=client)
+    jobs.put_many(range(100))
+    arguments = ["--address", cluster.address, "queue", "get", jobs.name, "--all"]
+    get = subprocess.run(
+        [sys.executable, "-c", SIGNAL_AT_IMPORT, module, *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (get.returncode, get.stderr.strip()) == (130, "")
+    assert [*map(int, get.stdout.split()), *jobs.get(batch=True)] == list(range(100))
 
 
 def test_cli_queue_get_all_waits_for_a_reader_that_starts_late(cluster, client):
