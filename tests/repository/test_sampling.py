@@ -1,4 +1,4 @@
-"""A sample has the requested shares, repeats for a seed, and reaches every test over time."""
+"""A sample has the requested share, repeats for a seed, and reaches every test over time."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ MARKED = {f"sampled_{number}" for number in range(100)}
 OTHERS = {f"other_{number}" for number in range(100)}
 
 
-def sample(seed, mark="sampled", unmarked=1.0, keep="none", names=MARKED | OTHERS) -> set[str]:
+def sample(seed, mark="sampled", share=0.25, keep="none", names=MARKED | OTHERS) -> set[str]:
     items = [
         SimpleNamespace(
             name=name, nodeid=name, get_closest_marker={name.partition("_")[0]: pytest.mark.sampled}.get
@@ -18,26 +18,23 @@ def sample(seed, mark="sampled", unmarked=1.0, keep="none", names=MARKED | OTHER
         for name in names
     ]
     option = SimpleNamespace(
-        sample_share=0.25,
+        sample_share=share,
         sample_seed=str(seed),
         sample_mark=mark,
-        sample_unmarked_share=unmarked,
         sample_keep=[keep],
     )
     sampling.pytest_collection_modifyitems(SimpleNamespace(option=option), items)
     return {item.name for item in items}
 
 
-def test_sample_of_a_mark_keeps_all_other_tests() -> None:
-    assert sample(1) >= OTHERS
+def test_sample_has_the_requested_share() -> None:
+    assert 45 < len(sample(1, share=0.6) & OTHERS) < 75
     assert 10 < len(sample(1) & MARKED) < 40
     assert 10 < len(sample(1, mark=None) & OTHERS) < 40
 
 
-def test_unmarked_tests_have_their_own_share_and_kept_paths_stay_whole() -> None:
-    assert 45 < len(sample(1, unmarked=0.6) & OTHERS) < 75
-    assert sample(1, unmarked=0.6) & MARKED == sample(1) & MARKED
-    assert sample(1, unmarked=0, keep="other_9") & OTHERS == {"other_9", *(f"other_9{n}" for n in range(10))}
+def test_kept_paths_stay_whole() -> None:
+    assert sample(1, share=0, keep="other_9") == {"other_9", *(f"other_9{n}" for n in range(10))}
 
 
 def test_sample_takes_whole_files_but_single_marked_tests() -> None:
@@ -46,7 +43,7 @@ def test_sample_takes_whole_files_but_single_marked_tests() -> None:
         for kind in ("other", "sampled")
         for file in range(20)
     ]
-    kept = sample(1, unmarked=0.4, names=set().union(*files))
+    kept = sample(1, share=0.4, names=set().union(*files))
     counts = [len(kept & tests) for tests in files]
     assert set(counts[:20]) == {0, 40}
     assert all(0 < count < 40 for count in counts[20:])

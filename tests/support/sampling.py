@@ -13,8 +13,7 @@ import pytest
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample-share", type=float, default=1.0)
     parser.addoption("--sample-seed", default="")
-    parser.addoption("--sample-mark", help="apply --sample-share only to the tests with this mark")
-    parser.addoption("--sample-unmarked-share", type=float, default=1.0, help="the share of the other tests")
+    parser.addoption("--sample-mark", help="sample the tests with this mark one by one")
     parser.addoption("--sample-keep", action="append", default=[], help="keep every test under this path")
 
 
@@ -26,7 +25,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             return True
         is_marked = option.sample_mark and item.get_closest_marker(option.sample_mark) is not None
         unit = item.nodeid if is_marked else item.nodeid.partition("::")[0]
-        share = option.sample_unmarked_share if option.sample_mark and not is_marked else option.sample_share
-        return random.Random(f"{option.sample_seed} {unit}").random() < share
+        return random.Random(f"{option.sample_seed} {unit}").random() < option.sample_share
 
     items[:] = filter(is_kept, items)
