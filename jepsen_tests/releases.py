@@ -33,6 +33,7 @@ PUBLISHED: Final = {  # oldest first
     "0.15.0": "6756d16d3c6115be7a78043813ff0d76f7df553e",
     "0.16.0": "97433d966ce264fc6862de0fa6b13bfddb237f34",
     "0.17.0": "9751436f85b00e38f51b41dab94f7ab2444a65d7",
+    "0.18.0": "d21d1efc389c2750aac1060168d11f48dddbf578",
 }
 LATEST: Final = list(PUBLISHED)[-1]
 # This tree's own version is published too, until the version is raised.
