@@ -59,6 +59,14 @@ if "REPORTS_REVOKED" in os.environ:
             runs.write(f"revoked:{request.args[0]}:{expired}\n")
 
 
+if "REPORTS_DELIVERIES" in os.environ:
+
+    @signals.task_received.connect
+    def report_delivery(request, **_):
+        with (FILES / "deliveries").open("a") as deliveries:
+            deliveries.write(f"{request.id}\n")
+
+
 @pytest.fixture
 def shop(cluster):
     with app_at(cluster.address, make_app) as shop:
@@ -88,11 +96,15 @@ def test_celery_tasks_that_keep_returning_do_not_starve_the_queue(shop, tmp_path
     queue_of(shop).configure(retry_delay=300)
     poisoned = [do.delay(poison).id for _ in range(2)]
     good = do.delay("good")
-    with worker(shop, tmp_path, "-c2", "--prefetch-multiplier=1"):
+    with worker(shop, tmp_path, "-c2", "--prefetch-multiplier=1", REPORTS_DELIVERIES="1"):
         assert good.get(WAIT_S) == "good"
         assert eventually(lambda: len(list(queue_of(shop).items(delayed=True))) == 2)
     assert sorted(ids_in(queue_of(shop))) == sorted(poisoned)
-    assert runs_in(tmp_path).count(poison) == 4  # the first redelivery is immediate
+    # The first redelivery is immediate.
+    assert sorted((tmp_path / "deliveries").read_text().split()) == sorted([*poisoned, *poisoned, good.id])
+    # Within a delivery, Celery's pool resends a task whose process dies before the pool has seen it start.
+    runs = runs_in(tmp_path).count(poison)
+    assert runs >= 4 if poison == "kill" else runs == 4
 
 
 def test_celery_task_is_dead_lettered_at_delivery_limit_and_can_be_requeued(shop, tmp_path):
