@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from raftcoord import Client, Pub, Queue, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
 from tests.integration.processes import CLI, finished
+from tests.support.scripts import run_cli_with_ctrl_c_at_import
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -103,34 +103,12 @@ def test_cli_queue_get_keeps_unread_items_on_ctrl_c(cluster: LocalCluster, clien
     assert jobs.get(batch=True) == list(range(1, 100))
 
 
-SIGNAL_AT_IMPORT = """
-import signal, sys
-from raftcoord.cli import main
-
-class Interrupter:
-    module = sys.argv.pop(1)
-
-    def find_spec(self, name, *_):
-        if name == self.module:
-            self.module = None
-            signal.raise_signal(signal.SIGINT)
-
-sys.meta_path.insert(0, Interrupter())
-main()
-"""
-
-
 @pytest.mark.parametrize("module", ["array", "termios"])
 def test_cli_queue_get_handles_ctrl_c_during_an_import_that_its_handler_needs(cluster, client, module):
     jobs = Queue(f"importing {module}", client=client)
     jobs.put_many(range(100))
     arguments = ["--address", cluster.address, "queue", "get", jobs.name, "--all"]
-    get = subprocess.run(
-        [sys.executable, "-c", SIGNAL_AT_IMPORT, module, *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    get = run_cli_with_ctrl_c_at_import(module, *arguments)
     assert (get.returncode, get.stderr.strip()) == (130, "")
     assert [*map(int, get.stdout.split()), *jobs.get(batch=True)] == list(range(100))
 

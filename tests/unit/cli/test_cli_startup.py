@@ -18,6 +18,7 @@ from raftcoord.cli import _may_import_lazily
 from raftcoord.cli.app import cli
 from raftcoord.cli.exits import Exit, report_error
 from raftcoord.protocol.sanitize import CONTROL_CHARS
+from tests.support.scripts import run_cli_with_ctrl_c_at_import
 from tests.support.server_harness import free_address
 
 # Runs a command, and describes the process when the command has finished.
@@ -172,26 +173,8 @@ def test_ctrl_c_during_nested_lazy_imports_prints_nothing(
     assert capsys.readouterr().err == ""
 
 
-INTERRUPT_AT_IMPORT = """
-import sys
-from raftcoord.cli import main
-
-class Interrupter:
-    module = sys.argv.pop(1)
-
-    def find_spec(self, name, *_):
-        if name == self.module:
-            self.module = None
-            raise KeyboardInterrupt
-
-sys.meta_path.insert(0, Interrupter())
-main()
-"""
-
-
 # The first import precedes the command. The second lies between creating a coroutine and starting it.
 @pytest.mark.parametrize("module", ["raftcoord.cli.options", "raftcoord.sync.loop_thread"])
 def test_ctrl_c_during_startup_prints_no_traceback_or_warning(module: str) -> None:
-    command = [sys.executable, "-c", INTERRUPT_AT_IMPORT, module, "--address", free_address(), "ls"]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    result = run_cli_with_ctrl_c_at_import(module, "--address", free_address(), "ls")
     assert (result.returncode, result.stderr.strip()) == (Exit.INTERRUPTED, "")
